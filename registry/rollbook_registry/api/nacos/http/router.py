@@ -33,11 +33,7 @@ from rollbook_registry.api.nacos.http.clients import ClientHandlers
 from rollbook_registry.api.nacos.http.configs.call_table import make_config_calls
 from rollbook_registry.api.nacos.http.configs.read_and_publish import get_tenant
 from rollbook_registry.api.nacos.http.configs.zip_uploads import read_upload
-from rollbook_registry.api.nacos.http.errors import (
-    NacosError,
-    invalid_request,
-    problem_to_nacos_error,
-)
+from rollbook_registry.api.nacos.http.errors import NacosError, invalid_request, problem_to_nacos_error
 from rollbook_registry.api.nacos.http.health_and_switches import NacosSwitches, ServerStateHandlers
 from rollbook_registry.api.nacos.http.instance_overrides import InstanceOverrides
 from rollbook_registry.api.nacos.http.instance_parameters import read_instance_query

@@ -42,10 +42,7 @@ from rollbook_registry.api.nacos.http.configs.zip_uploads import (
     read_upload,
     split_into_batches,
 )
-from rollbook_registry.api.nacos.http.errors import (
-    invalid_request,
-    problem_to_nacos_error,
-)
+from rollbook_registry.api.nacos.http.errors import invalid_request, problem_to_nacos_error
 from rollbook_registry.api.nacos.http.response_formats import (
     JSON_UTF8,
     V1_CONFIGS,
