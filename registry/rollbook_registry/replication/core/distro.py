@@ -107,12 +107,7 @@ class DistroProtocol:
             self.membership, self.anti_entropy, outbox=self.outbox, catalog=catalog
         )
         self.orphans = OrphanedLeases(
-            self.membership,
-            self.anti_entropy,
-            outbox=self.outbox,
-            catalog=catalog,
-            config=config,
-            hide_share=hide_share,
+            self.membership, self.anti_entropy, self.outbox, catalog, config, hide_share
         )
         self.bootstrap = Bootstrap(
             self.membership,

@@ -12,6 +12,7 @@ would otherwise hide their instances. It also rejects new sessions briefly, beca
 route the clients straight back to it.
 """
 
+import dataclasses
 from typing import Final
 
 from rollbook_common.kubernetes.pod_report_format import READINESS_TTL
@@ -32,32 +33,24 @@ about 1 in 500,000.
 """
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class OrphanedLeases:
     """Freezes the leases of a lost replica, and hides them if no other replica takes them over."""
 
-    def __init__(
-        self,
-        membership: Membership,
-        anti_entropy: AntiEntropy,
-        *,
-        outbox: Outbox,
-        catalog: Catalog,
-        config: DistroConfig,
-        hide_share: float,
-    ) -> None:
-        self._membership = membership
-        self._anti_entropy = anti_entropy
-        self._outbox = outbox
-        self._catalog = catalog
-        self._config = config
-        self._hide_share = hide_share
-        self._majority_since: float | None = None
-        self._minority_since: float | None = None
-        self._has_had_quorum = False
-        self._isolated = False
-        self._next_hide_attempt = 0.0
-        self._unheard_replicas = 0
-        self._unheard_since = 0.0
+    _membership: Membership
+    _anti_entropy: AntiEntropy
+    _outbox: Outbox
+    _catalog: Catalog
+    _config: DistroConfig
+    _hide_share: float
+
+    _majority_since: float | None = None
+    _minority_since: float | None = None
+    _has_had_quorum: bool = False
+    _isolated: bool = False
+    _next_hide_attempt: float = 0.0
+    _unheard_replicas: int = 0
+    _unheard_since: float = 0.0
 
     def update_orphans(self, now: float) -> None:
         self.update_peer_presence(now)

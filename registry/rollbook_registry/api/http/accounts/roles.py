@@ -4,6 +4,7 @@ Roles grant access to configurations and services. Each role has an ETag derived
 administrators can use ``If-Match`` to avoid overwriting each other's changes.
 """
 
+import dataclasses
 from collections import defaultdict
 from typing import Annotated, Final, Literal
 
@@ -221,21 +222,16 @@ CLIENT: Final = RouteParameter(
 _ETAG: Final = {"ETag": "A hash of the role. Send it in `If-Match` to make a write conditional."}
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class RolesApi:
-    def __init__(
-        self,
-        role_service: RoleService,
-        config_access: ConfigAccess,
-        service_access: ServiceAccess,
-        records: AuthRecords,
-        accounts: PrivilegedAccounts,
-    ) -> None:
-        self._role_service = role_service
-        self._config_access = config_access
-        self._service_access = service_access
-        self._records = records
-        self._accounts = accounts
-        self._warning = {} if service_access.is_enforced else {"warning": _NOT_ENFORCED}
+    _role_service: RoleService
+    _config_access: ConfigAccess
+    _service_access: ServiceAccess
+    _records: AuthRecords
+    _accounts: PrivilegedAccounts
+
+    def __post_init__(self) -> None:
+        self._warning = {} if self._service_access.is_enforced else {"warning": _NOT_ENFORCED}
 
     @route(
         "GET",
