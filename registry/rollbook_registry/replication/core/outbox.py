@@ -5,7 +5,7 @@ from enum import StrEnum
 from typing import Final, NamedTuple
 
 from rollbook_registry.replication.core.membership import Membership
-from rollbook_registry.replication.core.messages import AnyPeerMessage, RelayedMessage, encode_peer_message
+from rollbook_registry.replication.core.messages import PeerMessage, RelayedMessage, encode_peer_message
 
 MAX_PENDING_EVENTS: Final = 1000
 """Size of the event buffer. When it overflows, the oldest events are counted but not logged."""
@@ -38,7 +38,7 @@ class ClusterEvent(StrEnum):
 
 class OutgoingMessage(NamedTuple):
     recipients: tuple[int, ...]
-    message: AnyPeerMessage
+    message: PeerMessage
 
 
 class ClusterEventRecord(NamedTuple):
@@ -56,11 +56,11 @@ class Outbox:
         self._events: deque[ClusterEventRecord] = deque(maxlen=MAX_PENDING_EVENTS)
         self.event_counts: Counter[ClusterEvent] = Counter()
 
-    def send_to(self, ordinal: int, message: AnyPeerMessage) -> None:
+    def send_to(self, ordinal: int, message: PeerMessage) -> None:
         if self._membership.get_or_add_peer(ordinal).connected:
             self._messages.append(OutgoingMessage((ordinal,), message))
 
-    def route_to(self, ordinal: int, message: AnyPeerMessage, now: float) -> None:
+    def route_to(self, ordinal: int, message: PeerMessage, now: float) -> None:
         """Queue a request or response, through a third replica if the recipient is not linked."""
         hop = self._membership.next_hop(ordinal, now)
         if hop is None or hop == ordinal:
@@ -69,7 +69,7 @@ class Outbox:
             data = encode_peer_message(message)
             self.send_to(hop, RelayedMessage(sender=self._membership.ordinal, to=ordinal, data=data))
 
-    def broadcast(self, message: AnyPeerMessage) -> None:
+    def broadcast(self, message: PeerMessage) -> None:
         """Queue a message for every connected peer whose ``Hello`` has been accepted."""
         peers = self._membership.peers.values()
         to = tuple(p.ordinal for p in peers if p.connected and p.boot and not p.left)
