@@ -325,14 +325,17 @@ class Replication:
             self._log_cluster_event(event, ordinal, number)
         for recipients, message in self._protocol.outbox.take_messages():
             data = encode_peer_message(message)
-            if self._connections is not None:
-                for ordinal in recipients:
-                    self._connections.send_to_peer(ordinal, data)
+            for ordinal in recipients:
+                self._send_to_peer(ordinal, data)
             self._sent_bytes.counts[type(message).__struct_config__.tag,] += len(data) * len(recipients)  # type: ignore[index]  # the tag is a string
         if self._protocol.rank is ReplicaRank.READY:
             self._registry.complete_initial_sync()
         if not self.ready.is_set() and self.readiness().ready:
             self.ready.set()
+
+    def _send_to_peer(self, ordinal: int, data: bytes) -> None:
+        if self._connections is not None:
+            self._connections.send_to_peer(ordinal, data)
 
     def _log_cluster_event(self, event: ClusterEvent, ordinal: int, number: int) -> None:
         self._event_counter.counts[event.value,] += 1
