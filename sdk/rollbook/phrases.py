@@ -4,8 +4,6 @@ A message is declared once, where it is produced, and its English template is it
 catalog is extracted from these declarations, so a test fails if a reworded message has no translation.
 """
 
-from collections.abc import Callable
-
 
 class Phrase:
     """A template with placeholders such as ``%(name)s``, and their values. ``str()`` renders it in English.
@@ -20,15 +18,8 @@ class Phrase:
         self.template = template
         self.values = values
 
-    def render(self, translate: Callable[[str], str]) -> str:
-        text = translate(self.template)
-        values = {
-            name: v.render(translate) if isinstance(v, Phrase) else v for name, v in self.values.items()
-        }
-        return text % values if values else text
-
     def __str__(self) -> str:
-        return self.render(str)
+        return self.template % self.values if self.values else self.template
 
 
 def gettext_noop(message: str) -> str:

@@ -15,6 +15,7 @@ from urllib.parse import urlsplit
 import pytest
 import pytest_asyncio
 from tests.support.console import form_inventory as inventory
+from tests.support.console.error_messages import find_wording_faults, provoke_errors
 from tests.support.console.form_inventory import FORMS, Exempt, publish, register
 from tests.support.console.shop_data import lose_service
 from tests.support.registry.logins import CHEAP, SECRET
@@ -22,6 +23,7 @@ from tests.support.registry.replicas import replicas
 from tests.support.storage.fake_etcd import serve_scripted_etcd
 from tests.support.timeouts import TIMEOUT, until
 
+from rollbook.errors import Problem
 from rollbook_registry.auth.core.identity import UNRESTRICTED_CLIENT
 from rollbook_registry.auth.password_verification import PasswordHasher
 from rollbook_registry.console.routes import Console
@@ -434,13 +436,46 @@ async def test_a_bad_value_returns_to_the_form(site, form):
     for label, value in typed.items():
         if isinstance(value, bool):
             assert await site.find_field(label).is_checked() == value, label
-        elif isinstance(value, str) and label != "Password":
+        elif isinstance(value, str) and "password" not in label.lower():
             assert await site.find_field(label).input_value() == site.expand(value), label
     # A page cannot fill in a file input, so the user has to choose the file again.
     retyped = form.bad.keys() | (typed.keys() & {"Zip file"})
     corrections = {label: form.steps[position][label] for label in retyped}
     await site.perform(corrections, *form.steps[position + 1 :])
     await site.check_result(form, before)
+
+
+@for_forms(mark=mark_unless_sample)
+async def test_errors_speak_to_the_person_in_both_languages(site, form, monkeypatch):
+    async def reject_write(*_, **__):
+        raise Problem("store_unavailable", "…")
+
+    await site.open(form)
+    # Some of the values are valid in some fields, and must not change the record.
+    monkeypatch.setattr(site.own.server.record_store, "write_batch", reject_write)
+    messages = []
+    for position, step in enumerate(form.steps, start=1):
+        if isinstance(step, str):
+            messages += await provoke_errors(button := site.find_button(step), inventory.BAD_VALUES)
+        if position < len(form.steps):
+            await site.perform(step)
+    for call in () if isinstance(form.rivals, Exempt) else form.rivals.values():
+        await site.send(*call)  # an earlier rival may have made this call fail
+        await site.change()
+        messages += await provoke_errors(button)
+
+    # An open page removes its content when it notices that the viewer has lost a permission.
+    await site.page.route("**/console/access*", lambda route: route.abort())
+    try:
+        await site.change(("PUT", "/users/ann", {"administrator": False}))
+        denials = await provoke_errors(button)
+    finally:
+        await site.change(("PUT", "/users/ann", {"administrator": True}))
+        await site.page.unroute_all()
+    assert denials
+    names = site.expand(inventory.NAMES)
+    faults = {fault for pair in messages + denials for fault in find_wording_faults(*pair, names)}
+    assert not faults, "\n".join(sorted(faults))
 
 
 def list_pages(routes):

@@ -14,6 +14,7 @@ import msgspec
 import structlog
 
 from rollbook.errors import Problem, bad_value
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.core import password_rules, permissions
 from rollbook_registry.auth.core.auth_records import AuthRecords
 from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, MAX_EXTERNAL_NAME_LENGTH, ClientIdentity
@@ -144,15 +145,21 @@ class SessionService:
         return count
 
     def _make_unknown_name_error(self, name: str) -> Problem:
-        detail = (
-            f"no login by {name} is recorded, so no sessions were ended. If the audit log shows exactly this "
-            "name, use --force (force=true in the API)"
-            if name.startswith(EXTERNAL_PREFIX)
-            else f"user {name} does not exist, so no sessions were ended. People who use single sign-on have "
-            f"names that start with {EXTERNAL_PREFIX!r}, as in the audit log's identity field"
-        )
+        if name.startswith(EXTERNAL_PREFIX):
+            detail = Phrase(
+                "no login by %(name)s is recorded, so no sessions were ended. If the audit log shows exactly "
+                "this name, use --force (force=true in the API)",
+                name=name,
+            )
+        else:
+            detail = Phrase(
+                "user %(name)s does not exist, so no sessions were ended. People who use single sign-on have "
+                "names that start with %(prefix)s, as in the audit log's identity field",
+                name=name,
+                prefix=repr(EXTERNAL_PREFIX),
+            )
         if similar := self._find_similar_names(name):
-            detail += f". Similar names: {', '.join(similar)}"
+            detail = Phrase("%(detail)s. Similar names: %(names)s", detail=detail, names=", ".join(similar))
         return Problem("not_found", detail, field="name", accepted=ACCEPTED_NAMES)
 
     def _find_similar_names(self, name: str) -> list[str]:

@@ -112,13 +112,14 @@ class UserService:
         password: str | None = None,
         admin: bool | None = None,
         ends_sessions: bool = False,
+        error_field: str = "password",
     ) -> None:
         if admin is None:
             permissions.check_can_set_password(by, username)
         else:
             permissions.check_can_manage_users(by)
         check_username(username)
-        data = None if password is None else password_rules.check_new_password(password, "newPassword")
+        data = None if password is None else password_rules.check_new_password(password, error_field)
         await self._run_user_change(
             lambda: self._update_user_record(username, data, admin=admin, ends_sessions=ends_sessions)
         )

@@ -25,6 +25,7 @@ from rollbook.errors import Problem, bad_value, over_limit
 from rollbook.model.config_content_validation import check_config_content
 from rollbook.model.configs import ConfigKey
 from rollbook.model.limits import request_too_large
+from rollbook.phrases import Phrase
 from rollbook_common.api.rollout_updates import RolloutUpdate
 from rollbook_registry.auth.audit import audit_as, clean_text, get_audited_request, note_effect
 from rollbook_registry.configs.core.catalog import CatalogGrowth, ConfigCatalog, StoredConfig
@@ -311,7 +312,10 @@ class ConfigWriter:
         await self._record_service.prepare_write()
         old = await self._history.restore_version(HistoryKey(key, FORMAL, version))
         if old is None:
-            raise Problem("not_found", f"{key} has no version {version} in its history", field="version")
+            detail = Phrase(
+                "%(config)s has no version %(version)s in its history", config=key, version=version
+            )
+            raise Problem("not_found", detail, field="version")
         details, author = get_details(old.record), author._replace(restored_version=version)
         return await self.publish(key, old.content, author=author, details=details, condition=condition)
 

@@ -37,6 +37,7 @@ from rollbook_registry.console.framework.page_access import ACCESS_ATTRIBUTES, l
 from rollbook_registry.console.framework.page_types import Page, PageRequest
 from rollbook_registry.console.framework.rendering import (
     PAGE_NOTICE,
+    PAGE_URL,
     REGISTRY_URL,
     SECURITY_HEADERS,
     SWITCHER,
@@ -112,7 +113,7 @@ class Console:
             *make_outage_pages(registry.outages, self._access, actions),
             *NamespacePages(context, renderer, api).make_pages(actions),
             *UserPages(
-                logins.users,
+                logins,
                 context.user_sessions,
                 context.auth_records,
                 renderer,
@@ -143,6 +144,7 @@ class Console:
             raise web.HTTPSeeOther(request.rel_url.with_path(COOKIE_PATH, keep_query=True))
         REGISTRY_URL.set(f"{get_scheme(request)}://{request.host}")
         PAGE_NOTICE.set(notice := sessions.get_notice(request))
+        PAGE_URL.set(request.path_qs)
         SWITCHER.set(None)
         _select_language(request)
         viewer = await self._identify_viewer(request)
@@ -261,15 +263,14 @@ class Console:
         return web.json_response(report, headers=SECURITY_HEADERS | {"Cache-Control": "no-store"})
 
     async def _switch_language(self, request: PageRequest) -> web.Response:
-        """Remember a language for a year, and return to the previous page if it can be opened again."""
+        """Remember a language for a year, and open ``next``, or else the previous page if possible."""
         language, back = request.get_choice("to", tuple(LANGUAGES)), ""
         with contextlib.suppress(ValueError):
             url = urlsplit(request.http.headers.get("Referer", ""))
             if any(page.method == "GET" and page.match_path(url.path) is not None for page in self._pages):
                 back = url._replace(scheme="", netloc="").geturl()
-        response = web.Response(
-            status=web.HTTPSeeOther.status_code, headers={"Location": get_local_path(back)}
-        )
+        location = get_local_path(request.get_text("next", back))
+        response = web.Response(status=web.HTTPSeeOther.status_code, headers={"Location": location})
         response.set_cookie(LANGUAGE_COOKIE, language, max_age=365 * 86400, httponly=True, samesite="Lax")
         return response
 

@@ -279,10 +279,10 @@ FORMS = [
     ),
     Form(
         "/console/users/{username}/password",
-        [{"Password": NEW_PASSWORD}, "Change"],
+        [{"New password": NEW_PASSWORD}, "Change"],
         {"user {name}": {"has_new_password": True}, "session {name}": None},
         {"deleted": ("DELETE", "/users/{name}")},
-        {"Password": "short"},
+        {"New password": "short"},
         compatible=("PUT", "/users/{name}", {"administrator": True}),
     ),
     Form(
@@ -406,6 +406,25 @@ FORMS = [
         start="/console/undo-configs?config={namespace}/{group}/a.yml&version=1",
     ),
 ]
+
+BAD_VALUES = ["", "(=", "-5", "1e9", "k=" + "9" * 20_000]
+"""What is typed into every field of every form in order to provoke its errors."""
+
+NAMES = (
+    "{name}",
+    "ann",
+    "colleague",
+    "public",
+    "orders",
+    "billing",
+    "db",
+    "lost",
+    "east",
+    "a.yml",
+    "c.yml",
+    "sso",
+)
+"""The case-sensitive names that the errors of these forms can mention."""
 
 EXEMPT_ROUTES = {
     "/console/search": "A search changes nothing. It uses POST to keep secrets out of URLs.",

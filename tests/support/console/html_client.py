@@ -83,7 +83,7 @@ class Visitor:
         return self.text
 
     async def log_in(self, username, password):
-        await self.open("/console/login")
+        await self.open("/console/login?switch=1")
         await self.submit("/console/login", username=username, password=password)
 
     async def _send(self, method, path, headers=None, **options):

@@ -323,7 +323,8 @@ class ConfigPlanner:
     def _find_gray_version(self, key: VersionKey) -> StoredConfig:
         version = self._catalog.find_version(key)
         if version is None or key.gray == FORMAL:
-            raise Problem("not_found", f"{key.config} has no gray release named {key.gray}", field="gray")
+            detail = Phrase("%(config)s has no gray release named %(gray)s", config=key.config, gray=key.gray)
+            raise Problem("not_found", detail, field="gray")
         return version
 
     def _find_unchanged_release(self, key: ConfigKey, gray: str, version: int, *, field: str) -> StoredConfig:
@@ -404,9 +405,12 @@ class ConfigPlanner:
         if key.gray != FORMAL and current is None:
             count = len(self._catalog.gray_versions(key.config))
             if count >= MAX_GRAY_VERSIONS:
-                raise Problem(
-                    "limit_reached", f"{key.config} already has the maximum number of gray releases ({count})"
+                detail = Phrase(
+                    "%(config)s already has the maximum number of gray releases (%(count)s)",
+                    config=key.config,
+                    count=count,
                 )
+                raise Problem("limit_reached", detail)
         is_new = current is None and not self._catalog.has_config(key.config)
         if is_new and len(self._catalog) >= self._max_configs:
             raise over_limit(

@@ -30,8 +30,11 @@ def require_md5(expected: str, *, is_write_only: bool = False) -> Condition:
                 raise make_blind_conflict("md5")
             raise Problem(
                 "precondition_failed",
-                "the configuration has changed since it was read: "
-                + (f"its MD5 hash is now {found}" if found else "it does not exist"),
+                Phrase(
+                    "the configuration has changed since it was read: its MD5 hash is now %(md5)s", md5=found
+                )
+                if found
+                else Phrase("the configuration has changed since it was read: it does not exist"),
                 field="md5",
                 accepted=found or "omitted, to create the configuration",
             )

@@ -8,7 +8,7 @@ from aiohttp import web
 from rollbook.errors import Problem
 from rollbook_common.program.shell_commands import format_command
 from rollbook_registry.auth.audit import note_effect
-from rollbook_registry.auth.core.identity import Role
+from rollbook_registry.auth.core.identity import ANONYMOUS_ROLES, Role
 from rollbook_registry.console.framework.api_calls import ApiCall, ApiCaller
 from rollbook_registry.console.framework.forms import read_form
 from rollbook_registry.console.framework.page_types import Page, PageRequest
@@ -23,6 +23,7 @@ from rollbook_registry.console.framework.sessions_and_csrf import (
     can_issue_token,
     get_local_path,
 )
+from rollbook_registry.console.text.translation import gettext
 
 LOGIN_PATH: Final = "/console/login"
 ACCOUNT_PATH: Final = "/console/account"
@@ -89,7 +90,8 @@ class LoginPages:
     async def show_login(self, request: PageRequest) -> web.Response:
         http = request.http
         path = get_local_path(request.get_text("next"))
-        if not self._sessions.login_kinds.any:
+        is_logged_in = request.viewer.role not in ANONYMOUS_ROLES
+        if not self._sessions.login_kinds.any or (is_logged_in and not request.get_text("switch")):
             raise web.HTTPSeeOther(path)
         if http.headers.get("Sec-Fetch-Site") == "cross-site" and SESSION_COOKIE not in http.cookies:
             return self.render_same_site_redirect(request, path)  # the viewer may already be logged in
@@ -100,7 +102,7 @@ class LoginPages:
         path = get_local_path(form.get_text("next"))
         response = web.Response(status=web.HTTPSeeOther.status_code, headers={"Location": path})
         try:
-            self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
+            self._sessions.check_session_form(request.http, form.get_text(FORM_TOKEN_FIELD))
             if form.get_text("token"):
                 await self._sessions.log_in_with_token(request.http, response, form.get_text("token"))
             else:
@@ -109,6 +111,7 @@ class LoginPages:
                 )
         except Problem as problem:
             return self.render_login(request, path, username=form.get_text("username"), problem=problem)
+        await self._sessions.revoke_replaced_session(request.http)
         return response
 
     async def show_logged_in(self, request: PageRequest) -> web.Response:
@@ -119,11 +122,17 @@ class LoginPages:
 
     async def create_first_administrator(self, request: PageRequest) -> web.Response:
         form = await read_form(request.http)
+        path = get_local_path(form.get_text("next"))
         try:
             self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
-            return await self._sessions.create_first_administrator(request.http, form.get_raw("password"))
+            return await self._sessions.create_first_administrator(
+                request.http, form.get_raw("password"), path
+            )
         except Problem as problem:
-            return self.render_login(request, COOKIE_PATH, problem=problem)
+            if request.viewer.is_local_user and not self._sessions.lacks_users():
+                notice = gettext("The administrator account already exists, and its password is unchanged.")
+                return self._sessions.redirect_with_notice(request.http, path, notice)
+            return self.render_login(request, path, problem=problem)
 
     async def log_out(self, request: PageRequest) -> web.Response:
         if SESSION_COOKIE not in request.http.cookies:
@@ -131,7 +140,7 @@ class LoginPages:
         # The form expires with its session, but the cookie must still be deleted.
         if ENDED_SESSION_KEY not in request.http:
             form = await read_form(request.http)
-            self._sessions.check_form_token(request.http, form.get_text(FORM_TOKEN_FIELD))
+            self._sessions.check_session_form(request.http, form.get_text(FORM_TOKEN_FIELD))
         return await self._sessions.log_out(request.http)
 
     async def create_login_command(self, request: PageRequest) -> web.Response:

@@ -13,6 +13,7 @@ import structlog
 from aiohttp import web
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, make_external_identity
 from rollbook_registry.auth.oidc.claims import Person
 from rollbook_registry.auth.oidc.provider import LoginAttempt, OidcProvider, describe_error
@@ -123,14 +124,18 @@ class SingleSignOnPages:
         if not _has_matching_state(request, attempt):
             raise Problem(
                 "forbidden",
-                "this login has expired, or it was started in another browser or at another address. Make "
-                "sure that cookies are enabled, and try again",
+                Phrase(
+                    "this login has expired, or it was started in another browser or at another address. "
+                    "Make sure that cookies are enabled, and try again"
+                ),
+                field="state",
             )
         if not (code := request.get_text("code")):
             reason = describe_error(
                 request.get_text("error", "no code"), request.get_text("error_description")
             )
-            raise Problem("forbidden", f"the identity provider did not log you in: {reason}")
+            detail = Phrase("the identity provider did not log you in: %(reason)s", reason=reason)
+            raise Problem("forbidden", detail)
         return await self._provider.finish_login(attempt, code)
 
     def _make_attempt(self, secret: str) -> LoginAttempt:

@@ -8,16 +8,16 @@ from rollbook.errors import Problem
 from rollbook.phrases import Phrase
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.auth_records import AuthRecords
-from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, ClientIdentity, Role
+from rollbook_registry.auth.core.identity import EXTERNAL_PREFIX, ClientIdentity
 from rollbook_registry.auth.core.role_records import BUILT_IN_ROLES, MAX_ROLES, is_built_in
 from rollbook_registry.auth.core.user_records import check_username
+from rollbook_registry.auth.logins import LoginService
 from rollbook_registry.auth.session_management import (
     SessionService,
     check_can_end_sessions,
     check_person_name,
 )
-from rollbook_registry.auth.user_management import UserService
-from rollbook_registry.console.accounts.login_pages import LOGIN_PATH
+from rollbook_registry.console.accounts.login_pages import ACCOUNT_PATH
 from rollbook_registry.console.accounts.role_pages import describe_built_in
 from rollbook_registry.console.framework.action_form import (
     Action,
@@ -38,10 +38,10 @@ _ROLE_PREFIX: Final = "role."
 _MAX_FIELDS: Final = MAX_FIELDS + MAX_ROLES
 
 
-def _make_password_field() -> FormField:
+def _make_password_field(label: str) -> FormField:
     return FormField(
         name="password",
-        label=gettext("Password"),
+        label=label,
         kind="password",
         help=gettext("At least 8 characters."),
         required=True,
@@ -70,7 +70,7 @@ class UsersView(NamedTuple):
 class UserPages:
     def __init__(
         self,
-        users: UserService,
+        logins: LoginService,
         sessions: SessionService,
         records: AuthRecords,
         renderer: Renderer,
@@ -79,7 +79,8 @@ class UserPages:
     ) -> None:
         self._sessions = sessions
         self._has_single_sign_on = has_single_sign_on
-        self._users = users
+        self._logins = logins
+        self._users = logins.users
         self._records = records
         self._renderer = renderer
 
@@ -128,7 +129,7 @@ class UserPages:
             button=gettext("Create user"),
             fields=(
                 FormField(name="username", label=gettext("Username"), required=True, placeholder="alice"),
-                _make_password_field(),
+                _make_password_field(gettext("Password")),
                 _make_administrator_field(is_administrator=False),
                 *(self._make_role_fields([]) if can_see_roles else ()),
             ),
@@ -180,7 +181,7 @@ class UserPages:
 
     async def open_password(self, request: PageRequest) -> Action:
         name = check_username(request.path["username"])
-        is_own = request.viewer.name == name and request.viewer.role in {Role.USER, Role.ADMINISTRATOR}
+        is_own = request.viewer.is_local_user and request.viewer.name == name
 
         def check_permission(viewer: ClientIdentity) -> None:
             self._users.check_has_effect(viewer)
@@ -189,8 +190,24 @@ class UserPages:
         def make_call(values: FormValues) -> ApiCall:
             if is_own and values.get_raw("confirmation") != values.get_raw("password"):
                 raise Problem("bad_value", Phrase("the passwords do not match"), field="confirmation")
-            return _make_call(name, {"password": values.get_raw("password"), "end_sessions": True})
+            body = {"password": values.get_raw("password"), "end_sessions": True}
+            return ApiCall("put_user", {"username": name}, body=body, if_match="*")
 
+        async def check_password(values: FormValues) -> None:
+            """Verify the password as a login does, so that guesses count toward the same limit."""
+            password, peer = values.get_raw("current_password"), request.http.remote or ""
+            try:
+                await self._logins.verify_password(name, password, peer=peer)
+            except Problem as problem:
+                if problem.code not in {"unauthenticated", "bad_value"}:
+                    raise
+                detail = Phrase("the current password is incorrect")
+                raise Problem("bad_value", detail, field="current_password") from None
+
+        current = FormField(
+            name="current_password", label=gettext("Current password"), kind="password", required=True
+        )
+        new = _make_password_field(gettext("New password"))
         # A typo in the viewer's own password could lock out the only administrator.
         confirmation = FormField(
             name="confirmation", label=gettext("Repeat the password"), kind="password", required=True
@@ -203,12 +220,13 @@ class UserPages:
                 name=name,
             ),
             button=gettext("Change password"),
-            fields=(_make_password_field(), confirmation) if is_own else (_make_password_field(),),
+            fields=(current, new, confirmation) if is_own else (new,),
             make_call=make_call,
             check_permission=check_permission,
+            check_password=check_password if is_own else None,
             result=gettext("Password changed for %(name)s.", name=name)
             + (gettext(" Log in with your new password.") if is_own else ""),
-            back=LOGIN_PATH if is_own else USERS_PATH,
+            back=ACCOUNT_PATH if is_own else USERS_PATH,
         )
 
     async def open_deletion(self, request: PageRequest) -> Action:
@@ -255,7 +273,7 @@ class UserPages:
             make_call=lambda _: ApiCall("delete_user_sessions", {"name": name}),
             check_permission=check_can_end_sessions,
             result=gettext("All sessions of %(name)s have ended.", name=name),
-            back=LOGIN_PATH if request.viewer.name == name else USERS_PATH,
+            back=ACCOUNT_PATH if request.viewer.name == name else USERS_PATH,
             is_destructive=True,
         )
 

@@ -25,6 +25,7 @@ from rollbook.model.configs import (
     MAX_GRAY_IPS,
     TAG_PREFIX,
     ConfigKey,
+    check_config_tag,
     guess_config_type,
     make_config_key,
     make_gray_query,
@@ -542,7 +543,7 @@ class ConfigEditor:
                 field="clients",
                 accepted=Phrase("at least one IP address or a tag for a gray release, and none otherwise"),
             )
-        gray = check_gray_name(f"{TAG_PREFIX}{clients}", "clients") if to == TAG else to
+        gray = TAG_PREFIX + check_config_tag(clients, "clients") if to == TAG else to
         target = VersionKey(key, gray)
         original = await self._find_original(request, key, values.get_text("original"))
         # Matching up the lines of a large configuration would block the event loop.

@@ -70,6 +70,7 @@ class Action:
         instances: The instances to list on the form, if the action changes several.
         namespaces: The affected namespaces, if the path does not name one.
         check_new: Raises a `Problem` if the name in a form that creates a record is already taken.
+        check_password: Raises a `Problem` unless the form contains the viewer's current password.
     """
 
     title: str
@@ -88,6 +89,7 @@ class Action:
     namespaces: Sequence[str] = ()
     is_destructive: bool = False
     check_new: Callable[[FormValues], None] = lambda _: None
+    check_password: Callable[[FormValues], Awaitable[None]] | None = None
 
 
 class ActionView(NamedTuple):
@@ -149,6 +151,8 @@ class ActionPages:
                 calls = _make_calls(action, values.restore_unedited(action.fields))
                 _check_version(values, action)
                 action.check_new(values)
+                if action.check_password is not None:
+                    await action.check_password(values)
                 for call in calls:
                     await self._api.call_api(request.http, call, request.viewer)
             except Problem as problem:
@@ -270,14 +274,16 @@ def _check_version(values: FormValues, action: Action) -> None:
 
 
 def _find_problem_field(action: Action, problem: Problem | None) -> str:
-    """Return the form field that an error belongs to, such as ``grants`` for ``grants[0].namespace``."""
+    """Return the form field that an error belongs to, such as ``grants`` for ``grants[0].namespace``.
+
+    A form can also edit a part of a record, so ``check.path`` matches ``clusters.east.check.path``.
+    """
     if problem is None or not problem.field:
         return ""
     names = {field.name for field in action.fields}
-    return next(
-        (name for name in (problem.field, _FIELD_PART.split(problem.field, maxsplit=1)[0]) if name in names),
-        "",
-    )
+    parts = _FIELD_PART.split(problem.field)
+    candidates = (problem.field, parts[0], ".".join(parts[-2:]))
+    return next((name for name in candidates if name in names), "")
 
 
 def require_administrator(action: str) -> Callable[[ClientIdentity], None]:

@@ -23,13 +23,14 @@ from rollbook_registry.console.framework.sessions_and_csrf import (
     ENDED_SESSION_KEY,
     FORM_TOKEN_FIELD,
     BrowserSessions,
+    comes_from_own_page,
 )
 from rollbook_registry.console.framework.submissions import get_submitted_fields
 
 _MAX_FIELDS: Final = 10_000
 """This limit is higher than any form needs. The form's own limits apply when the draft is resubmitted."""
 
-_PASSWORD_FIELDS: Final = ("password", "confirmation")
+_PASSWORD_FIELDS: Final = ("current_password", "password", "confirmation")
 """The names of all password inputs. A request does not state the types of its fields."""
 
 
@@ -62,7 +63,9 @@ class Drafts:
         self, request: web.Request, submit: Callable[[], Awaitable[web.StreamResponse]]
     ) -> web.StreamResponse:
         """Call ``submit``, and return the draft's page if access is denied."""
-        if not _comes_from_own_page(request):
+        # A cross-site request has no session cookie, just like a request from an expired session. Returning
+        # its fields with a valid token would invite the viewer to complete the forged request.
+        if not comes_from_own_page(request):
             return await submit()
         try:
             response = await submit()
@@ -109,18 +112,3 @@ async def _read_any_form(request: web.Request) -> dict[str, str | bytes]:
         has_content = (request.content_length or 0) > MAX_BODY_BYTES  # only the editor's form is this large
         await read_form(request, content_field="text" if has_content else "", max_fields=_MAX_FIELDS)
     return get_submitted_fields(request)
-
-
-def _comes_from_own_page(request: web.Request) -> bool:
-    """Return whether a browser has submitted one of the console's own forms.
-
-    A cross-site request has no session cookie, just like a request from an expired session, and the
-    middleware accepts it if it arrives through a gateway. Returning its fields with a valid token would
-    invite the viewer to complete the forged request.
-    """
-    if "text/html" not in request.headers.get("Accept", ""):
-        return False
-    # Browsers send this header only over HTTPS and to localhost.
-    if "Sec-Fetch-Site" in request.headers:
-        return request.headers["Sec-Fetch-Site"] == "same-origin"
-    return request.headers.get("Origin", "").partition("://")[2] == request.host

@@ -10,6 +10,7 @@ from urllib.parse import unquote
 from aiohttp import web
 
 from rollbook.errors import Problem, bad_value
+from rollbook.phrases import Phrase
 from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.naming.model.service_filter import ServiceFilter
 
@@ -47,13 +48,18 @@ class PageRequest:
         """Return a query parameter that must be one of ``choices``. The first choice is the default."""
         text = self.get_text(name) or choices[0]
         if text not in choices:
-            raise bad_value(name, text, "one of " + ", ".join(filter(None, choices)))
+            raise bad_value(
+                name, text, Phrase("one of %(choices)s", choices=", ".join(filter(None, choices)))
+            )
         return text
 
     def get_page_number(self) -> int:
         text = self.get_text("page") or "1"
         if not (text.isascii() and text.isdigit() and 1 <= int(text[:9]) <= MAX_PAGE_NUMBER):
-            raise bad_value("page", text, f"an integer between 1 and {MAX_PAGE_NUMBER}")
+            accepted = Phrase(
+                "an integer between %(minimum)s and %(limit)s", minimum=1, limit=MAX_PAGE_NUMBER
+            )
+            raise bad_value("page", text, accepted)
         return int(text)
 
 

@@ -11,6 +11,7 @@ from urllib.parse import parse_qsl, quote
 from aiohttp import web
 
 from rollbook.errors import bad_size
+from rollbook.phrases import Phrase
 from rollbook_registry.console.framework.forms import read_form
 from rollbook_registry.console.framework.page_types import PageRequest
 from rollbook_registry.console.framework.sessions_and_csrf import SEARCH_COOKIE, SEARCH_PATH, get_scheme
@@ -21,7 +22,8 @@ _MAX_BYTES: Final = 3000
 async def start_search(request: PageRequest) -> web.Response:
     text, name = quote((await read_form(request.http)).get_text("q")), secrets.token_hex(4)
     if len(text) > _MAX_BYTES:
-        raise bad_size("q", f"{len(text)} bytes", f"at most {_MAX_BYTES} bytes after URL encoding")
+        accepted = Phrase("at most %(limit)s bytes after URL encoding", limit=_MAX_BYTES)
+        raise bad_size("q", Phrase("%(size)s bytes", size=len(text)), accepted)
     # Keep as many complete earlier entries as fit.
     earlier = request.http.cookies.get(SEARCH_COOKIE, "")[: _MAX_BYTES - len(text)].rpartition("&")[0]
     response = web.Response(status=303, headers={"Location": f"{SEARCH_PATH}?id={name}"})

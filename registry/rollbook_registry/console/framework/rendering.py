@@ -38,6 +38,7 @@ from rollbook_registry.console.text.api_codes import translate_code
 from rollbook_registry.console.text.translation import (
     LANGUAGE,
     LANGUAGES,
+    capitalize_first,
     format_quantity,
     gettext,
     ngettext,
@@ -85,6 +86,9 @@ PAGE_NOTICE: Final = ContextVar("page_notice", default="")
 REGISTRY_URL: Final = ContextVar("registry_url", default="")
 """The registry's base URL (scheme, host, and port) as seen by the viewer's browser."""
 
+PAGE_URL: Final = ContextVar("page_url", default="")
+"""The path and query of the current request, to which a login returns."""
+
 SWITCHER: Final[ContextVar[NamespaceSwitcher | None]] = ContextVar("switcher", default=None)
 """The namespace switcher of the current page, or ``None`` if the viewer cannot read anything."""
 
@@ -93,7 +97,7 @@ class Renderer:
     """Renders templates with autoescaping enabled.
 
     Every template receives ``view``, ``viewer``, ``now`` (Unix time), ``path``, ``notice``, ``switcher``,
-    ``language``, and ``url`` (the registry's base URL).
+    ``language``, ``page_url``, and ``url`` (the registry's base URL).
     """
 
     def __init__(self, **constants: object) -> None:
@@ -122,6 +126,7 @@ class Renderer:
             duration=format_duration,
             gettext=gettext,
             grant_source=describe_grant_source,
+            hint=format_hint,
             iso=format_iso_time,
             namespace_color=choose_namespace_color,
             namespace_title=format_namespace,
@@ -180,6 +185,7 @@ class Renderer:
             viewer=viewer,
             now=time.time(),
             path=path,
+            page_url=PAGE_URL.get(),
             notice=PAGE_NOTICE.get(),
             language=LANGUAGE.get(),
             switcher=SWITCHER.get(),
@@ -314,8 +320,10 @@ def format_address(instance_key: str) -> str:
     return f"{format_url_host(parts.ip)}:{parts.port}"
 
 
-def capitalize_first(text: str) -> str:
-    return text[:1].upper() + text[1:]
+def format_hint(problem: Problem) -> str:
+    """Return the values that an error accepts, unless they are meant for API clients, as an ETag is."""
+    is_for_people = problem.code == "bad_value" and isinstance(problem.accepted_phrase, Phrase)
+    return translate(problem.accepted_phrase) if problem.hint and is_for_people else ""
 
 
 def make_service_url(key: ServiceKey) -> str:

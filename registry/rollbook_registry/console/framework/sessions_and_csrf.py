@@ -10,8 +10,11 @@ until it expires, so only the cookie that wraps it can be revoked.
 
 Cookies are ``HttpOnly`` and ``SameSite=Strict``. In addition, every POST must include a CSRF token that is
 derived from a cookie. The token also contains a nonce, which identifies one rendering of a form.
+The forms that log in and out must also work after another tab has replaced that cookie, so for these forms,
+the browser's statement of their origin can stand in for the token.
 """
 
+import contextlib
 import hashlib
 import hmac
 import re
@@ -184,7 +187,9 @@ class BrowserSessions:
     def lacks_users(self) -> bool:
         return self._logins.users.has_no_users()
 
-    async def create_first_administrator(self, request: web.Request, password: str) -> web.Response:
+    async def create_first_administrator(
+        self, request: web.Request, password: str, path: str
+    ) -> web.Response:
         """Create the first user as an administrator and start a session. Raises `Problem` on failure."""
         with audit_attempt("user.write", request) as event:
             event.target = FIRST_ADMINISTRATOR
@@ -193,7 +198,7 @@ class BrowserSessions:
             await self._logins.users.first_administrator.claim(password, peer=request.remote or "")
         response = self.redirect_with_notice(
             request,
-            COOKIE_PATH,
+            path,
             gettext(
                 "Administrator account created. You are logged in as %(name)s and can now add users.",
                 name=FIRST_ADMINISTRATOR,
@@ -206,22 +211,30 @@ class BrowserSessions:
         """Revoke the session, delete its cookie, and redirect to the overview."""
         notice = gettext("You have been logged out.")
         try:
-            if (viewer := await self._find_viewer(request)) is not None:
-                with audit_attempt("logout", request) as event:
-                    event.identity, event.target = viewer, viewer.name
-                    await self._logins.end_session(viewer.subject, viewer.login.session)
+            await self._revoke_session(request)
         except Problem as problem:
             # A 401 means that the session is already invalid. Report any other failure to the viewer.
             if problem.status != web.HTTPUnauthorized.status_code:
                 notice = gettext(
                     "You have been logged out in this browser, but the session could not be revoked, so a "
                     "copy of its cookie stays valid until it expires. The error was: %(detail)s",
-                    detail=problem.detail,
+                    detail=translate(problem.detail_phrase),
                 )
         response = self.redirect_with_notice(request, COOKIE_PATH, notice)
         response.del_cookie(SESSION_COOKIE, path=COOKIE_PATH)
         forget_searches(response)
         return response
+
+    async def _revoke_session(self, request: web.Request) -> None:
+        if (viewer := await self._find_viewer(request)) is not None:
+            with audit_attempt("logout", request) as event:
+                event.identity, event.target = viewer, viewer.name
+                await self._logins.end_session(viewer.subject, viewer.login.session)
+
+    async def revoke_replaced_session(self, request: web.Request) -> None:
+        """Revoke the session whose cookie a new login overwrites, because no logout could reach it later."""
+        with contextlib.suppress(Problem):  # logins must work while the store is down
+            await self._revoke_session(request)
 
     # --- notices ---------------------------------------------------------------------------------------
 
@@ -240,14 +253,14 @@ class BrowserSessions:
     # --- cookies ---------------------------------------------------------------------------------------
 
     def _set_cookie(
-        self, request: web.Request, response: web.StreamResponse, name: str, value: str, max_age: float
+        self, request: web.Request, response: web.StreamResponse, name: str, value: str, max_age: float | None
     ) -> None:
         if name == SESSION_COOKIE:
             forget_searches(response)
         response.set_cookie(
             name,
             value,
-            max_age=int(min(max_age, MAX_SESSION_AGE)),
+            max_age=None if max_age is None else int(min(max_age, MAX_SESSION_AGE)),
             path=COOKIE_PATH,
             secure=get_scheme(request) == "https",
             httponly=True,
@@ -285,7 +298,13 @@ class BrowserSessions:
         """Set the CSRF cookie if a new secret was generated while rendering this response."""
         secret = request.get(FORM_SECRET_KEY)
         if secret is not None:
-            self._set_cookie(request, response, FORM_COOKIE, secret, MAX_SESSION_AGE)
+            self._set_cookie(request, response, FORM_COOKIE, secret, None)  # login pages stay open for days
+
+    def check_session_form(self, request: web.Request, token: str) -> None:
+        """Reject a forged login or logout. These forms do not expire, and repeating them is harmless."""
+        has_cookie = SESSION_COOKIE in request.cookies or FORM_COOKIE in request.cookies
+        if not (has_cookie and comes_from_own_page(request)):
+            self.check_form_token(request, token)
 
     def check_form_token(self, request: web.Request, token: str) -> None:
         """Reject a forged or expired form, and interrupt a repeated one. Call this after reading the form."""
@@ -320,6 +339,19 @@ def audit_attempt(action: str, request: web.Request, **details: str) -> AuditedR
     event.identity, event.details = ANONYMOUS_CLIENT, details
     event.has_effect = True
     return event
+
+
+def comes_from_own_page(request: web.Request) -> bool:
+    """Return whether a browser has submitted one of the console's own forms.
+
+    The middleware is less strict, because it accepts any request that arrives through a gateway.
+    """
+    if "text/html" not in request.headers.get("Accept", ""):
+        return False
+    # Browsers send this header only over HTTPS and to localhost.
+    if "Sec-Fetch-Site" in request.headers:
+        return request.headers["Sec-Fetch-Site"] == "same-origin"
+    return request.headers.get("Origin", "").partition("://")[2] == request.host
 
 
 def _get_form_secret(request: web.Request) -> str:

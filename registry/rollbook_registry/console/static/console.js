@@ -188,7 +188,12 @@ document.addEventListener("submit", (event) => {
   if (event.target.matches(".search")) showConnection(messages.searching, true);
 });
 window.addEventListener("pageshow", (event) => event.persisted && showConnection(""));
-window.addEventListener("beforeunload", () => {
+// The page that holds a rejected submission has its only copy, so ask before it is closed.
+const heldDraft = document.getElementById("draft");
+let isDraftSent = false;
+heldDraft?.addEventListener("submit", () => (isDraftSent = true));
+window.addEventListener("beforeunload", (event) => {
+  if (heldDraft && !isDraftSent) return event.preventDefault();
   if (downloading) return;
   leaving = true;
   expectAnswer();
@@ -226,11 +231,19 @@ function withdraw(report) {
   for (const stale of document.querySelectorAll("#switcher, .viewer")) stale.remove();
 }
 
-async function checkAccess() {
-  if (!access || isWithdrawn) return;
+async function fetchAccess() {
   const answer = await fetch("/console/access").catch(() => null);
-  if (!answer?.ok) return;
-  const report = await answer.json();
+  return answer?.ok ? answer.json() : null;
+}
+
+// A link from another site arrives without the session cookie. Over plain HTTP, the registry cannot recognize
+// such a link, so it shows the login page even to a viewer who is logged in.
+const destination = document.querySelector("[data-destination]")?.dataset.destination;
+if (destination) fetchAccess().then((report) => report?.is_logged_in && location.replace(destination));
+
+async function checkAccess() {
+  const report = access && !isWithdrawn && (await fetchAccess());
+  if (!report) return;
   const isIntact = access.dataset.access.split(" ").every((item) => !item || report.access.includes(item));
   if (!isIntact && !isWithdrawn) withdraw(report);
 }

@@ -12,7 +12,7 @@ from gettext import NullTranslations, translation
 from pathlib import Path
 from typing import Final
 
-from rollbook.phrases import Phrase
+from rollbook.phrases import Phrase, gettext_noop
 
 ENGLISH: Final = "en"
 LANGUAGES: Final = {ENGLISH: "English", "zh-CN": "简体中文"}
@@ -24,6 +24,24 @@ LANGUAGE: Final = ContextVar("language", default=ENGLISH)
 
 _BY_PRIMARY_TAG: Final = {tag.partition("-")[0]: tag for tag in LANGUAGES} | {"*": ENGLISH}
 _LANGUAGE_RANGE: Final = re.compile(r"([a-z]+|\*)(?:-[a-z0-9-]+)?(?:\s*;\s*q=([01](?:\.[0-9]*)?))?")
+_PLACEHOLDER: Final = re.compile(r"%\((\w+)\)s")
+_WORD: Final = re.compile(r"[a-z']+[,:;]?(?: |$)")
+
+_FIELD_WORDS: Final = {
+    **dict.fromkeys(("content", "text"), gettext_noop("content")),
+    **dict.fromkeys(("dataId", "data_id"), gettext_noop("data ID")),
+    "app": gettext_noop("application"),
+    "description": gettext_noop("description"),
+    "group": gettext_noop("group"),
+    "namespace": gettext_noop("namespace"),
+    "note": gettext_noop("change note"),
+    "password": gettext_noop("password"),
+    "percent": gettext_noop("percentage"),
+    "service": gettext_noop("service"),
+    "tags": gettext_noop("tags"),
+    "username": gettext_noop("username"),
+}
+"""The fields whose errors can appear away from their inputs. Any other field is called "value"."""
 
 
 def choose_language(chosen: str, accept_language: str) -> str:
@@ -56,9 +74,36 @@ def ngettext(singular: str, plural: str, count: int, /, **values: object) -> str
     return text % values if values else text
 
 
+class _StartsWithName(str):
+    """A message that `capitalize_first` must leave alone, because names are case-sensitive."""
+
+    __slots__ = ()
+
+
 def translate(text: str | Phrase) -> str:
-    """Render a phrase in the current language. A plain string may be user text, so it is never translated."""
-    return text.render(gettext) if isinstance(text, Phrase) else text
+    """Render a phrase in the current language. A plain string may be user text, so it is never translated.
+
+    The placeholder ``field`` contains the name of an API field, which is replaced with a word for people.
+    """
+    if not isinstance(text, Phrase):
+        return text
+    values = dict(text.values)
+    if "field" in values:
+        name = str(values["field"]).rpartition(".")[2]
+        values["field"] = Phrase(_FIELD_WORDS.get(name, gettext_noop("value")))
+    texts = {name: translate(value) for name, value in values.items() if isinstance(value, Phrase)}
+    message = gettext(text.template, **values | texts)
+    first = _PLACEHOLDER.match(gettext(text.template))
+    if first and (first[1] not in texts or isinstance(texts[first[1]], _StartsWithName)):
+        return _StartsWithName(message)
+    return message
+
+
+def capitalize_first(text: str) -> str:
+    """Capitalize a message, unless it starts with a name or with something other than a word."""
+    if isinstance(text, _StartsWithName) or not _WORD.match(text):
+        return text
+    return text[:1].upper() + text[1:]
 
 
 def ngettext_noop(singular: str, plural: str) -> tuple[str, str]:

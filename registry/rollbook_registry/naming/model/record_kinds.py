@@ -22,6 +22,7 @@ from rollbook.model.records import (
 )
 from rollbook.model.records import Namespace as Namespace  # noqa: PLC0414  # re-exported
 from rollbook.model.records import Override as Override  # noqa: PLC0414  # re-exported
+from rollbook.phrases import Phrase
 from rollbook_registry.storage.core.record_kind import (
     RecordKind,
     UnreadableReason,
@@ -98,7 +99,9 @@ def check_namespace_limits(record: Namespace) -> None:
     for field in ("max_services", "max_instances"):
         quota = getattr(record, field)
         if quota is not None and not 0 <= quota <= MAX_QUOTA:
-            raise bad_value(field, quota, "a non-negative integer, or unset to use the registry's limit")
+            raise bad_value(
+                field, quota, Phrase("a non-negative integer, or unset to use the registry's limit")
+            )
 
 
 def _check_override_limits(override: Override) -> None:

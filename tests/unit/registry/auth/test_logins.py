@@ -871,7 +871,7 @@ async def test_an_unacceptable_value_names_its_field(rig):
     for work, field in (
         (rig.logins.users.create_user("a b", SECRET, by=ROOT), "username"),
         (rig.logins.users.create_user("bob", "short", by=ROOT), "password"),
-        (rig.logins.users.update_user("ann", password="short", by=ROOT), "newPassword"),
+        (rig.logins.users.update_user("ann", password="short", by=ROOT), "password"),
         (rig.logins.users.update_user("a/b", password=SECRET, by=ROOT), "username"),
         (rig.logins.users.delete_user("", by=ROOT), "username"),
     ):

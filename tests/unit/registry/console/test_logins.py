@@ -199,8 +199,7 @@ async def test_logout_revokes_the_cookie_of_a_service_account(start):
 
 async def test_search_terms_do_not_outlive_the_session(registry, person):
     async def log_in_and_search():
-        await person.open("/console/login")
-        await person.submit("/console/login", username="ann", password=PASSWORD)
+        await person.log_in("ann", PASSWORD)
         assert "rollbook-searches" not in cookies(person)
         await person.submit("/console/search", q="hunter2")
         assert "hunter2" in cookies(person)["rollbook-searches"].value
@@ -236,10 +235,54 @@ async def test_users_change_their_own_password(registry, person):
     await person.open("/console/users/ann/password")
     assert "another one" not in await person.submit(password="another one", step="preview")
     assert """-d '{"password":"'"$PASSWORD"'","end_sessions":true}'""" in html.unescape(person.text)
-    await person.submit(password="another one", confirmation="another one", step=None)
+    await person.submit(
+        current_password=PASSWORD, password="another one", confirmation="another one", step=None
+    )
     assert "Password changed for ann. Log in with your new password." in person.text
     await person.log_in("ann", "another one")
     assert ">ann</a>" in person.text
+
+
+async def test_guesses_of_the_current_password_count_as_failed_logins(registry, person):
+    await person.log_in("ann", PASSWORD)
+    await person.open("/console/users/ann/password")
+    new = {"password": "another one", "confirmation": "another one"}
+    for guess in (None, *(f"wrong {n}" for n in range(9))):
+        assert "current password is incorrect" in await person.submit(current_password=guess, **new)
+    assert "Too many failed logins" in await person.submit(current_password="wrong again", **new)
+    await person.log_in("ann", "another one")
+    assert person.status == 429
+
+
+@pytest.mark.parametrize("path", ["/console/login", "/console/logout"])
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {},
+        {"Origin": "null"},
+        {"Origin": "http://127.0.0.1:1"},
+        {"Sec-Fetch-Site": "same-site"},
+        {"Sec-Fetch-Site": "cross-site"},
+    ],
+    ids=str,
+)
+async def test_another_origin_can_neither_log_in_nor_log_out(registry, person, path, headers):
+    await person.log_in("ann", PASSWORD)
+    cookie = cookies(person)["rollbook-login"].value
+    fields = {"username": "root", "password": PASSWORD, "form_token": "forged"}
+    headers = headers | {"Accept": "text/html", "Via": "gateway"}
+    async with person.http.post(registry.url + path, data=fields, headers=headers) as response:
+        assert response.status == 403
+    assert cookies(person)["rollbook-login"].value == cookie
+    assert await is_logged_in(registry, cookie)
+
+
+async def test_the_login_link_of_a_public_page_keeps_its_query(start):
+    async with in_kubernetes(start) as (registry, key), visitor(registry) as person:
+        page = await person.open(path := "/console/services?namespace=shop&q=%E8%AE%A2")
+        await person.open(html.unescape(re.search(r'class="viewer" href="([^"]*)"', page)[1]))
+        await person.submit("/console/login", token=key.token(account="ops/admin"))
+        assert person.path == path
 
 
 async def test_form_requires_the_csrf_token_of_the_same_browser(registry, person):

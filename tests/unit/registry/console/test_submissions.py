@@ -128,6 +128,7 @@ async def test_submission_that_ends_or_starts_the_session_can_be_repeated(regist
         path = "/console/users/ann/password"
         fields = await fill_in(ann, path)
         fields |= {name: "another one" for name in fields if name in {"password", "confirmation"}}
+        fields["current_password"] = SECRET
         assert [await post(ann, path, fields) for _ in range(2)] == [303, 303]
 
 
@@ -145,7 +146,7 @@ async def test_largest_draft_survives_a_login_to_the_wrong_account(root):
     assert await post(root, EDIT, fields) == 401
     assert "Bearer" not in root.text
     await log_in_from_another_tab(root, "ann")
-    assert "Ann is not allowed to" in await root.submit()
+    assert "ann is not allowed to" in await root.submit()
     await log_in_from_another_tab(root, "root")
     assert "Continue as root" in await root.submit()
     assert root.form() | {"form_token": ""} == fields | {"form_token": ""}

@@ -193,7 +193,7 @@ def test_a_reworded_phrase_is_extracted_as_a_new_message():
 
 def test_an_error_stays_translatable_when_its_field_is_qualified_and_is_sent_in_english():
     problem = prefix_problem_field("check.", bad_value("port", "%s", Phrase("a number")))
-    assert in_chinese(translate, problem.detail_phrase) == "check.port 的值 '%s' 无效：必须是数字"
+    assert in_chinese(translate, problem.detail_phrase) == "输入值 '%s' 无效：必须是数字"
     sent = msgspec.to_builtins(in_chinese(problem.details))
     assert (sent["detail"], sent["accepted"]) == ("invalid check.port '%s': must be a number", "a number")
 

@@ -83,7 +83,9 @@ class UserHandlers:
         username = request.parameters.require_spring("username")
         password = request.parameters.get_untrimmed("newPassword")
         with translate_login_problems():
-            await self._logins.users.update_user(username, by=request.identity, password=password)
+            await self._logins.users.update_user(
+                username, by=request.identity, password=password, error_field="newPassword"
+            )
         return make_success(request, "update user ok!")
 
     async def delete_nacos_user(self, request: RequestContext) -> Any:
