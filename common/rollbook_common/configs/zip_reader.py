@@ -17,6 +17,7 @@ from typing import BinaryIO, Final
 lazy import charset_normalizer
 
 from rollbook.errors import Problem
+from rollbook.phrases import Phrase
 from rollbook_common.configs.archive_files import ArchiveLimits, SourceFile, normalize_name
 
 _ENTRY_SIGNATURE: Final = b"PK\x01\x02"
@@ -149,7 +150,7 @@ def _read_declared_count(file: BinaryIO, size: int) -> int:
     start = tail.rfind(_END_SIGNATURE, 0, max(0, len(tail) - _MIN_END_RECORD_BYTES + len(_END_SIGNATURE)))
     # ``zipfile.is_zipfile`` cannot make this check, because newer versions also reject a corrupt directory.
     if start < 0:
-        raise _make_problem("the central directory is missing, so it is truncated or not a zip file")
+        raise _make_problem(Phrase("the central directory is missing, so it is truncated or not a zip file"))
     return int.from_bytes(tail[start + 10 : start + 12], "little") % 0xFFFF
 
 
@@ -168,10 +169,10 @@ def _read_entry(archive: zipfile.ZipFile, entry: zipfile.ZipInfo, name: str) -> 
     raise _make_problem(f"{name} is corrupt")
 
 
-def _make_problem(reason: str) -> Problem:
+def _make_problem(reason: str | Phrase) -> Problem:
     return Problem(
         "bad_value",
-        f"cannot read the zip file: {reason}",
+        Phrase("cannot read the zip file: %(reason)s", reason=reason),
         field="file",
         accepted="a zip file with entries named GROUP/DATAID",
     )

@@ -1,6 +1,7 @@
 // Submits a button's form as it is, and then with each of the values in each of its fields. Returns the
 // messages of the responses as pairs of English and Chinese.
 async (button, values) => {
+  const SYNTAX_WARNING = /^line \d+, column \d+:/i;
   const form = button.form;
   const url = button.getAttribute("formaction") ?? form.getAttribute("action") ?? location.href;
   const editable = "input:not([type=hidden], [type=checkbox], [type=radio]), textarea, select";
@@ -22,7 +23,8 @@ async (button, values) => {
     for (const element of page.querySelectorAll(ignored)) element.remove();
     const isErrorPage = !response.ok && !page.querySelector("main form");
     const selector = isErrorPage ? "main p" : "main :is([role=alert], .note.bad, .note.warn)";
-    return [...page.querySelectorAll(selector)].map((message) => message.textContent.trim()).join("\n");
+    const texts = [...page.querySelectorAll(selector)].map((message) => message.textContent.trim());
+    return texts.filter((text) => !SYNTAX_WARNING.test(text)).join("\n");
   }
 
   const messages = [];

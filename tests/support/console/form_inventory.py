@@ -411,18 +411,8 @@ BAD_VALUES = ["", "(=", "-5", "1e9", "k=" + "9" * 20_000]
 """What is typed into every field of every form in order to provoke its errors."""
 
 NAMES = (
-    "{name}",
-    "ann",
-    "colleague",
-    "public",
-    "orders",
-    "billing",
-    "db",
-    "lost",
-    "east",
-    "a.yml",
-    "c.yml",
-    "sso",
+    *("{name}", "ann", "colleague", "sso", "public", "orders", "billing", "db", "lost", "east"),
+    *("a.yml", "c.yml", "imported", "beta", "host", "blue sky", "theirs"),
 )
 """The case-sensitive names that the errors of these forms can mention."""
 

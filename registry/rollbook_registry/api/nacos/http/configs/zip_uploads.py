@@ -14,6 +14,7 @@ from aiohttp import web
 
 from rollbook.errors import Problem, bad_size
 from rollbook.model.limits import MAX_CONFIG_BYTES
+from rollbook.phrases import Phrase
 from rollbook_common.configs.archive_files import ArchiveLimits
 from rollbook_registry.api.serving.multipart_forms import UPLOAD_KEY, Upload, read_multipart_form
 from rollbook_registry.auth.core.identity import ClientIdentity
@@ -74,8 +75,10 @@ async def read_upload(request: web.Request, file_fields: Sequence[str] = ("file"
         raise too_large
     for name, value in fields.items():
         if len(value) > _MAX_TEXT_FIELD_BYTES:
-            accepted = f"at most {_MAX_TEXT_FIELD_BYTES} bytes; send the zip file in the field 'file'"
-            raise bad_size(name, f"{len(value)} bytes", accepted)
+            accepted = Phrase(
+                "at most %(limit)s bytes; send the zip file in the field 'file'", limit=_MAX_TEXT_FIELD_BYTES
+            )
+            raise bad_size(name, Phrase("%(size)s bytes", size=len(value)), accepted)
     texts = {name: value.decode(errors="replace") for name, value in fields.items()}
     request[UPLOAD_KEY] = Upload(files, texts)
     return request[UPLOAD_KEY]
