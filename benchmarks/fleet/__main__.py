@@ -4,6 +4,9 @@ The server has one core, and the pods share another. Everything runs in an isola
 exit status is 1 if a fleet does not return to Rollbook, a list lacks a running instance, or a probe fails.
 r-nacos is only the baseline, so its problems do not affect the exit status.
 
+With --recovery, the restart is repeated with the whole fleet and with half of it. The exit status is then
+also 1 if the CPU time grows faster than the fleet.
+
 With --deployment, the server keeps running while the pods of a service that the whole fleet calls are
 replaced. The exit status is then also 1 if the relay or zones setup misses a target relative to r-nacos.
 
@@ -19,13 +22,14 @@ import itertools
 import logging
 import signal
 import sys
+from collections import defaultdict
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final
 
 import uvloop
 
-from benchmarks.fleet import deployment, load, publish
-from benchmarks.fleet.installation import SETUPS
+from benchmarks.fleet import deployment, load, publish, recovery
+from benchmarks.fleet.installation import REGISTRY_PYTHON, SETUPS
 from benchmarks.fleet.measurements import OUT, measure_deployment, measure_replicas, measure_restart
 from benchmarks.fleet.options import parse_options
 from benchmarks.fleet.result_files import save_replicated_run, save_run
@@ -96,29 +100,34 @@ def _run_replicas(given: argparse.Namespace) -> bool:
 def _run_rounds(
     name: str,
     figures: Mapping[str, str],
-    measure: Callable[[str], Coroutine[Any, Any, dict[str, Any]]],
-    describe: Callable[[str], dict[str, Any]],
+    runs: Mapping[str, dict[str, Any]],
+    measure: Callable[[dict[str, Any]], Coroutine[Any, Any, dict[str, Any]]],
     given: argparse.Namespace,
 ) -> tuple[dict[str, dict[str, float]], bool]:
-    """Run interleaved rounds of the setups. Return each setup's medians, and whether Rollbook passed."""
-    rounds: dict[str, list[dict[str, Any]]] = {setup: [] for setup in given.setups}
-    medians = {}
-    for round_number, setup in itertools.product(range(1, given.repeat + 1), given.setups):
-        run = describe(setup)
-        title = (
-            f"{name.capitalize()}, {run['pods']:,} {run['application']} pods, {setup}, round {round_number}"
-        )
-        rounds[setup].append(_run(title, measure(setup)))
-        medians[setup] = deployment.compute_medians(rounds[setup], figures)
+    """Run interleaved rounds. Return the medians for each key of ``runs``, and whether Rollbook passed."""
+    rounds: dict[str, list[dict[str, Any]]] = defaultdict(list)
+    has_passed = True
+    for round_number, (column, run) in itertools.product(range(1, given.repeat + 1), runs.items()):
+        fleet = f"{run['pods']:,} {run['application']} pods"
+        title = f"{name.capitalize()}, {fleet}, {run['setup']}, round {round_number}"
+        rounds[column].append(_run(title, measure(run)))
         # Save after each round, so that an interrupted run keeps its results.
         if given.saves_results:
-            save_run(OUT / f"{name}.json", run | {"medians": medians[setup], "rounds": rounds[setup]})
+            so_far = deployment.compute_medians(rounds[column], figures)
+            save_run(OUT / f"{name}.json", run | {"medians": so_far, "rounds": rounds[column]})
+        if run["setup"] == "r-nacos":
+            continue
+        has_passed &= not rounds[column][-1]["problems"]
+        if given.against:
+            with REGISTRY_PYTHON.set(str(given.against.absolute() / ".venv" / "bin" / "python")):
+                rounds[f"{column}*"].append(_run(f"{title}, in {given.against}", measure(run)))
 
-    print(f"\n{'Medians':60}", *(f"{setup:>11}" for setup in medians))
+    medians = {column: deployment.compute_medians(each, figures) for column, each in rounds.items()}
+    heading = "Medians (* in the other checkout)" if given.against else "Medians"
+    print(f"\n{heading:60}", *(f"{column:>11}" for column in medians))
     for figure, label in figures.items():
         cells = (number(each[figure]) if figure in each else "-" for each in medians.values())
         print(f"{label:60}", *(f"{cell:>11}" for cell in cells))
-    has_passed = not any(each["problems"] for setup in rounds.keys() - {"r-nacos"} for each in rounds[setup])
     return medians, has_passed
 
 
@@ -130,13 +139,30 @@ def _print_verdicts(setup: str, verdicts: list[tuple[str, bool]]) -> bool:
     return all(is_met for _, is_met in verdicts)
 
 
+def _run_recoveries(application: str, pods: int, setup: str, given: argparse.Namespace) -> bool:
+    """Restart among the fleet and among half of it, and return whether Rollbook passed and met its target."""
+
+    async def measure(run: dict[str, Any]) -> dict[str, Any]:
+        result = await measure_restart(setup, application, run["pods"], given)
+        figures = {name: result.pop(name) for name in recovery.FIGURES if result.get(name) is not None}
+        return result | {"figures": figures}
+
+    runs = {f"{size} pods": _describe_run(application, size, setup, given) for size in (pods, pods // 2)}
+    medians, has_passed = _run_rounds("recovery", recovery.FIGURES, runs, measure, given)
+    is_met = _print_verdicts(setup, recovery.judge(*(medians[column] for column in runs)))
+    return has_passed and (is_met or given.quick or setup == "r-nacos")
+
+
 def _run_deployments(application: str, pods: int, given: argparse.Namespace) -> bool:
     """Replace pods in each setup, and return whether Rollbook passed and met its targets."""
     medians, has_passed = _run_rounds(
         "deployment",
         deployment.FIGURES,
-        lambda setup: measure_deployment(setup, application, pods, given),
-        lambda setup: _describe_run(application, pods, setup, given) | {"popular_pods": given.popular_pods},
+        {
+            setup: _describe_run(application, pods, setup, given) | {"popular_pods": given.popular_pods}
+            for setup in given.setups
+        },
+        lambda run: measure_deployment(run["setup"], application, pods, given),
         given,
     )
     for setup in ("production", "relay"):
@@ -159,11 +185,11 @@ def _run_publishes(pods: int, given: argparse.Namespace) -> bool:
     medians, has_passed = _run_rounds(
         "publish",
         publish.FIGURES,
-        lambda setup: publish.measure_publish(setup, pods, given),
-        lambda setup: _describe_run("spring", pods, setup, given),
+        {setup: _describe_run("spring", pods, setup, given) for setup in given.setups},
+        lambda run: publish.measure_publish(run["setup"], pods, given),
         given,
     )
-    for setup in medians:
+    for setup in given.setups:
         if setup != "r-nacos":
             is_met = _print_verdicts(setup, publish.judge(setup, medians))
             # Only the direct setup must meet the targets, because it uses the same clients as r-nacos.
@@ -188,7 +214,10 @@ def main() -> None:
     # r-nacos inherits this limit. A pod has at most five connections.
     raise_descriptor_limit(5 * (max(given.modeled_pods or given.pods) + given.popular_pods))
     machine.pin_load()
-    if given.deployment:
+    if given.recovery:
+        cases = itertools.product(given.applications, given.pods, given.setups)
+        verdicts = [_run_recoveries(*case, given) for case in cases]
+    elif given.deployment:
         fleets = itertools.product(given.applications, given.pods)
         verdicts = [_run_deployments(application, pods, given) for application, pods in fleets]
     elif given.publish:

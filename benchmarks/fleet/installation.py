@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import contextvars
 import dataclasses
 import sys
 import tempfile
@@ -33,6 +34,9 @@ SETUPS: Final = {
     "r-nacos": "r-nacos, direct, in plaintext",
 }
 """The names of the setups, and their labels in the results."""
+
+REGISTRY_PYTHON: Final = contextvars.ContextVar("REGISTRY_PYTHON", default=sys.executable)
+"""The interpreter that runs the registry. That of another checkout runs that checkout's code."""
 
 OPERATOR_ACCOUNT: Final = "rollbook/operator"
 PRODUCTION_SETTINGS: Final = {
@@ -95,7 +99,7 @@ class Installation:
         if self._is_production:
             settings |= PRODUCTION_SETTINGS | {URL_VARIABLE: self.api_server.url}
             program = "benchmarks.fleet.registry_program"
-        command = (sys.executable, "-m", "benchmarks.harness.lean_program", program)
+        command = (REGISTRY_PYTHON.get(), "-m", "benchmarks.harness.lean_program", program)
         return Registry(settings | self._settings, command=command, session_port=session_port, name=name)
 
     def issue_token(self, uid: str, account: str = f"{load.NAMESPACE}/default") -> str:

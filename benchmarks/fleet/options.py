@@ -15,6 +15,7 @@ DEPLOYMENT_DEFAULTS: Final = {
     "setups": ["production", "zones", "relay", "r-nacos"],
 }
 PUBLISH_DEFAULTS: Final = {"repeat": 3, "setups": ["direct", "no-gzip", "relay", "r-nacos"], "patience": 60.0}
+RECOVERY_DEFAULTS: Final = {"repeat": 3, "setups": ["relay"], "settle": 1.0, "idle": 1.0, "watch": 1.0}
 QUICK: Final = {
     "pods": [100], "popular_pods": 20, "settle": 1.0, "idle": 2.0, "downtime": 1.0, "watch": 2.0,
     "duration": 5.0, "repeat": 1,
@@ -38,6 +39,7 @@ def parse_options(description: str | None) -> argparse.Namespace:
     add("--setups", nargs="+", choices=SETUPS, default=usual_setups, help="how the pods connect")
     add("--applications", nargs="+", choices=load.PROFILES, default=["spring"], help="what the pods run")
     add_mode = parser.add_mutually_exclusive_group().add_argument
+    add_mode("--recovery", action="store_true", help="compare the restart with that of half the fleet")
     add_mode("--deployment", action="store_true", help="replace pods of a service that all pods call")
     add_mode("--publish", action="store_true", help="publish a configuration that all pods listen to")
     add_mode("--replicated", action="store_true", help="run replicas in the production setup; requires root")
@@ -85,14 +87,21 @@ def parse_options(description: str | None) -> argparse.Namespace:
     )
     add("--quick", action="store_true", help="do a short trial run without saving results")
     add("--r-nacos", type=Path, metavar="PROGRAM", help="the r-nacos binary; Cargo installs it if omitted")
+    add("--against", type=Path, metavar="CHECKOUT", help="also run each round with this checkout's registry")
     add(network.PRIVATE_FLAG, action="store_true", help=argparse.SUPPRESS)
-    if parser.parse_args().deployment:
-        parser.set_defaults(**DEPLOYMENT_DEFAULTS)
-    if parser.parse_args().publish:
-        parser.set_defaults(**PUBLISH_DEFAULTS)
-    if parser.parse_args().quick:
-        parser.set_defaults(**QUICK)
+    modes = {"recovery": RECOVERY_DEFAULTS, "deployment": DEPLOYMENT_DEFAULTS, "publish": PUBLISH_DEFAULTS}
+    for flag, defaults in (modes | {"quick": QUICK}).items():
+        if getattr(parser.parse_args(), flag):
+            parser.set_defaults(**defaults)
     given = parser.parse_args()
+    _check_options(parser, given)
+    if given.replicated:
+        given.setups = ["production"]
+    given.saves_results = not (given.quick or given.profile or given.recovery)
+    return given
+
+
+def _check_options(parser: argparse.ArgumentParser, given: argparse.Namespace) -> None:
     if any(pods <= 0 or pods % load.PODS_PER_APPLICATION for pods in given.pods):
         parser.error(f"--pods must be positive multiples of {load.PODS_PER_APPLICATION}")
     if min(given.rate, given.repeat, given.popular_pods, given.duration, given.interval) <= 0:
@@ -101,12 +110,14 @@ def parse_options(description: str | None) -> argparse.Namespace:
         parser.error("--replicas must be between 3 and 9")
     if given.modeled_pods and not given.replicated:
         parser.error("--modeled-pods requires --replicated")
+    if given.recovery and any(pods % (2 * load.PODS_PER_APPLICATION) for pods in given.pods):
+        parser.error(f"with --recovery, --pods must be multiples of {2 * load.PODS_PER_APPLICATION}")
+    if given.against and not (given.recovery or given.deployment or given.publish):
+        parser.error("--against requires --recovery, --deployment, or --publish")
+    if given.against and not (given.against / ".venv" / "bin" / "python").exists():
+        parser.error(f"{given.against} has no virtual environment; run `make .venv/.dev` there")
     has_operator = not {"production", "zones"}.isdisjoint(given.setups)
     if given.publish and (has_operator or given.profile or given.applications != ["spring"]):
         parser.error(
             "--publish does not support --profile, --applications, or the production and zones setups"
         )
-    if given.replicated:
-        given.setups = ["production"]
-    given.saves_results = not given.quick and not given.profile
-    return given
