@@ -14,6 +14,9 @@ STEP_SECONDS: Final = 0.5
 Real pauses last several seconds. This pause is long enough for the registry to handle each step by itself.
 """
 
+DRAIN_SECONDS: Final = 2.0
+"""The shortest drain with the default settings. A real one first waits for the callers' acknowledgments."""
+
 STARTUP_SECONDS: Final = 2.0
 """A real application starts so slowly that its pod's report has reached every replica when it registers."""
 
@@ -25,7 +28,7 @@ class PodReplacer:
     operator, the steps are as follows:
 
     1. The new pod is reported as starting, its application registers, and it is reported as ready.
-    2. The old pod is reported as draining, and its application deregisters and disconnects.
+    2. The old pod is reported as draining. After the drain, its application deregisters and disconnects.
     3. The old pod is reported as stopped, and its report is removed.
 
     The sidecar's own drain report and the barriers of drains and readiness gates are not simulated.
@@ -91,7 +94,7 @@ class PodReplacer:
         await self.fleet.send_command(f"retire {pod.uid}")
         if operator is not None:
             operator.put(installation.make_report(pod, ReportedState.DRAINING))
-            await asyncio.sleep(STEP_SECONDS)
+            await asyncio.sleep(DRAIN_SECONDS)
         await self.fleet.send_command(f"stop {pod.uid}")
         if operator is not None:
             await asyncio.sleep(STEP_SECONDS)

@@ -156,6 +156,7 @@ class Registry:
             on_acknowledged=self.metrics.push_seconds.observe,
             on_coalesced=self.metrics.coalesced_changes.inc,
             get_settings=self.catalog.durable_records.subscriber_settings,
+            awaits_callers=self.catalog.groups.nacos_pods.awaits_callers,
         )
         self._clock = clock
         self._wall = wall

@@ -40,6 +40,7 @@ from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
     Topic,
 )
 from rollbook_registry.discovery.subscriptions.version_barriers import VersionBarriers
+from rollbook_registry.naming.model.events import ServiceChanged
 from rollbook_registry.naming.model.services import Service
 
 
@@ -157,9 +158,9 @@ class ListDelivery:
     def has_unsent_changes(self) -> bool:
         return bool(self._delivery or self._rounds.has_queued_topics or self._large_lists.has_work)
 
-    def queue_change(self, topic: Topic) -> None:
+    def queue_change(self, topic: Topic, change: ServiceChanged) -> None:
         topic.changed_at = self._wall()
-        self._rounds.add_change(topic)
+        self._rounds.add_change(topic, change)
 
     def flush_topic(self, topic: Topic) -> None:
         """Deliver a topic's pending change to all of its subscriptions immediately."""
@@ -322,6 +323,8 @@ class ListDelivery:
             # A waiting round will reach this subscription. Catching up now would bypass the topic's pause.
             if topic not in self._rounds:
                 self._notices.queue_notice(subscription.subscriber, topic.key, Notice.LIST)
+            elif pending_at is not None:
+                self._rounds.forbid_extension(topic)  # The round that it has missed may have been urgent.
         elif service is None:
             self._on_removal_acknowledged(subscription)
 

@@ -4,6 +4,9 @@ A round brings all subscribers of a service to its current version. A change nor
 immediately. After an expensive round, however, the service's pushes pause for a time proportional to that
 round's cost, and all changes during the pause are merged into the next round.
 
+If the burst continues, as it does in a rolling update, each further pause is extended as long as no call can
+fail because of the delay (see `PushRounds._is_harmless`). Any other change ends the extension immediately.
+
 The cost is estimated from the number and size of the pushes. Measuring it would miss the acknowledgments,
 which cost as much as the pushes, and a stalled process would make a small service look expensive.
 """
@@ -12,13 +15,21 @@ from collections.abc import Callable
 from functools import partial
 from typing import Final
 
+import msgspec
+
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey, ServiceKey
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription, Topic
+from rollbook_registry.naming.model.events import ServiceChanged
+from rollbook_registry.naming.model.services import Service
 
 EXPENSIVE_ROUND_SECONDS: Final = 0.02
 """Minimum cost of a round that causes a pause: about 250 Nacos gRPC clients or 1,300 sessions."""
 
 PAUSE_FACTOR: Final = 10
 MAX_PAUSE_SECONDS: Final = 0.5
+MAX_EXTENSION_SECONDS: Final = 0.75
+"""The extension of the longest pause. A shorter pause is extended in proportion."""
 
 _SECONDS_PER_BYTE: Final = 2e-9
 
@@ -27,6 +38,7 @@ class PushRounds:
     """The topics whose changes are waiting for a round, each with the time of its oldest such change.
 
     Args:
+        awaits_callers: Returns whether the pod at an address keeps serving until its callers have dropped it.
         call_later: Arranges for a function to be called after a number of seconds.
         request_flush: Arranges for a call to :meth:`start_round`.
     """
@@ -34,15 +46,20 @@ class PushRounds:
     def __init__(
         self,
         *,
+        get_service: Callable[[ServiceKey], Service | None],
+        awaits_callers: Callable[[str], bool],
         clock: Callable[[], float],
         call_later: Callable[[float, Callable[[], None]], object],
         request_flush: Callable[[], None],
     ) -> None:
+        self._get_service = get_service
+        self._awaits_callers = awaits_callers
         self._clock = clock
         self._call_later = call_later
         self._request_flush = request_flush
         self._queued: dict[Topic, float] = {}
         self._paused: dict[Topic, float] = {}
+        self._extended: set[Topic] = set()
 
     def __contains__(self, topic: Topic) -> bool:
         return topic in self._queued or topic in self._paused
@@ -51,12 +68,34 @@ class PushRounds:
     def has_queued_topics(self) -> bool:
         return bool(self._queued)
 
-    def add_change(self, topic: Topic) -> None:
+    def add_change(self, topic: Topic, change: ServiceChanged) -> None:
         if topic not in self:
             self._queued[topic] = self._clock()
+        if topic.known_instances is not None and not self._is_harmless(change, topic.known_instances):
+            self.forbid_extension(topic)
+
+    def _is_harmless(self, change: ServiceChanged, known: dict[InstanceKey, Instance]) -> bool:
+        """Return whether a change only adds a pod or drains one that waits, and record it in ``known``."""
+        if not (change.put or change.drop) or not any(i.healthy and i.enabled for i in known.values()):
+            return False  # A setting has changed, or the callers have no instance to call.
+        for new in change.put:
+            old = known.get(new.key)
+            if old and old.alive == new.alive and not new.enabled and self._awaits_callers(new.ip):
+                continue  # Keep the old instance, so that it counts as a loss if the pod stops too early.
+            if old and new != msgspec.structs.replace(old, healthy=True, ready=True, alive=True):
+                return False
+            known[new.key] = new
+        return not any(known[key].enabled for key in change.drop if key in known)
+
+    def forbid_extension(self, topic: Topic) -> None:
+        """Start the topic's next round as soon as its normal pause has ended."""
+        topic.known_instances = None
+        if topic in self._extended:
+            self._end_pause(topic, self._paused[topic])
 
     def remove_topic(self, topic: Topic) -> float | None:
         """Forget a topic's waiting changes, and return the time of the oldest one."""
+        self._extended.discard(topic)
         return self._queued.pop(topic, self._paused.pop(topic, None))
 
     def start_round(self) -> tuple[Topic, float] | None:
@@ -67,17 +106,26 @@ class PushRounds:
             pause = min(MAX_PAUSE_SECONDS, PAUSE_FACTOR * topic.round_seconds)
             remaining = topic.last_push_at + pause - self._clock()
             if topic.round_seconds < EXPENSIVE_ROUND_SECONDS or remaining <= 0:
-                topic.round_seconds = 0.0
+                service = self._get_service(topic.key) if topic.has_paused else None
+                topic.known_instances = service.instances.copy() if service else None
+                topic.round_seconds, topic.has_paused = 0.0, False
                 return topic, changed_at
-            self._paused[topic] = changed_at
-            self._call_later(remaining, partial(self._end_pause, topic))
+            self._paused[topic], topic.has_paused = changed_at, True
+            extension = MAX_EXTENSION_SECONDS * pause / MAX_PAUSE_SECONDS
+            self._call_later(remaining, partial(self._end_pause, topic, changed_at, extension))
         return None
 
-    def _end_pause(self, topic: Topic) -> None:
-        if topic in self._paused:
-            topic.round_seconds = 0.0  # A late push to a slow subscriber must not extend the pause.
-            self._queued[topic] = self._paused.pop(topic)
-            self._request_flush()
+    def _end_pause(self, topic: Topic, changed_at: float, extension: float = 0.0) -> None:
+        if self._paused.get(topic) != changed_at:
+            return  # This timer belongs to a pause that has ended early.
+        if extension and topic.known_instances is not None:
+            self._extended.add(topic)
+            self._call_later(extension, partial(self._end_pause, topic, changed_at))
+            return
+        self.remove_topic(topic)
+        topic.round_seconds = 0.0  # A late push to a slow subscriber must not extend the pause.
+        self._queued[topic] = changed_at
+        self._request_flush()
 
 
 def add_push_cost(subscription: Subscription, data: bytes, now: float) -> None:

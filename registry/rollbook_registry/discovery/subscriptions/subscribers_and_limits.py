@@ -8,7 +8,8 @@ import msgspec
 
 from rollbook import protocol
 from rollbook.errors import Problem, over_limit
-from rollbook.model.identifiers import ServiceKey
+from rollbook.model import Instance
+from rollbook.model.identifiers import InstanceKey, ServiceKey
 from rollbook.patterns import Pattern
 from rollbook_common.api.caller_shares import CallerShare
 from rollbook_common.api.split_callers import FULL_SUPPORT
@@ -163,14 +164,18 @@ class Topic(EncodedList):
     Attributes:
         round_seconds: The estimated CPU time of the pushes since the latest round began (see `push_rounds`).
         last_push_at: Time of the last of those pushes.
+        has_paused: Whether the next round has had to wait.
+        known_instances: The instances that callers may be using, or ``None`` if no pause may be extended.
     """
 
-    __slots__ = ("key", "last_push_at", "round_seconds", "subscriptions")
+    __slots__ = ("has_paused", "key", "known_instances", "last_push_at", "round_seconds", "subscriptions")
 
     def __init__(self, key: ServiceKey) -> None:
         super().__init__()
         self.key = key
         self.round_seconds = self.last_push_at = 0.0
+        self.has_paused = False
+        self.known_instances: dict[InstanceKey, Instance] | None = None
         self.subscriptions: dict[Subscription, None] = {}
 
 

@@ -17,7 +17,11 @@ from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQ
 from rollbook_registry.discovery.subscriptions.list_frames import ListFrames
 from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import PatternWork
 from rollbook_registry.discovery.subscriptions.pattern_subscriptions import PatternSubscriptions
-from rollbook_registry.discovery.subscriptions.push_rounds import PushRounds
+from rollbook_registry.discovery.subscriptions.push_rounds import (
+    MAX_EXTENSION_SECONDS,
+    MAX_PAUSE_SECONDS,
+    PushRounds,
+)
 from rollbook_registry.discovery.subscriptions.subscriber_reports import (
     ClientSubscription,
     SubscriberReporter,
@@ -78,6 +82,7 @@ class Subscriptions:
         on_acknowledged: Callable[[float], None],
         on_coalesced: Callable[[int], None],
         get_settings: Callable[[ServiceKey], SubscriberSettings] = lambda _: DEFAULT_SUBSCRIBER_SETTINGS,
+        awaits_callers: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self._get_service = get_service
         self._wall = wall
@@ -94,7 +99,9 @@ class Subscriptions:
         self._barriers: VersionBarriers[object] = VersionBarriers()
         self._holds: set[BarrierHold] = set()
         self._pattern_work = PatternWork(self._request_flush)
-        rounds = PushRounds(
+        self._rounds = PushRounds(
+            get_service=get_service,
+            awaits_callers=awaits_callers,
             clock=clock,
             call_later=lambda seconds, callback: self.call_later(seconds, callback),  # noqa: PLW0108  # replaced later
             request_flush=self._request_flush,
@@ -103,7 +110,7 @@ class Subscriptions:
             self._frames,
             self._notices,
             self._barriers,
-            rounds,
+            self._rounds,
             get_service=get_service,
             wall=wall,
             clock=clock,
@@ -232,7 +239,7 @@ class Subscriptions:
                 on_change()
         topic = self._topics.get(key)
         if topic is not None:
-            self._delivery.queue_change(topic)
+            self._delivery.queue_change(topic, change)
             self._request_flush()
         if not change.base_version:
             if topic is not None and (service := self._get_service(key)) is not None:
@@ -350,11 +357,14 @@ class Subscriptions:
             if (topic := self._topics.get(key)) is None:
                 continue
             delay = min(PROXY_DELAY, topic.changed_at + PROXY_DELAY - self._wall(), max_proxy_delay)
+            if max_proxy_delay < MAX_PAUSE_SECONDS + MAX_EXTENSION_SECONDS:
+                self._rounds.forbid_extension(topic)  # The barrier would time out first.
             for subscription in topic.subscriptions:
                 if subscription.acked_version < version:
                     waiting[subscription] = version
                 if subscription.subscriber.feeds_proxies and delay > 0:
                     # The proxies count as one more subscriber, whose acknowledgment is a timer.
+                    self._rounds.forbid_extension(topic)
                     waiting[proxies := object()] = version
                     subscription.subscriber.call_later(delay, partial(self._barriers.stop_waiting, proxies))
         return self._barriers.add_barrier(waiting, on_acknowledged)

@@ -24,6 +24,7 @@ from rollbook_common.kubernetes.pod_report_format import (
     OTHER_SERVERS_KEY,
     RELAY_DOWN,
     RELAY_KEY,
+    RELAY_UP,
     STARTED_KEY,
     STATE_KEY,
     WORKLOAD_KEY,
@@ -219,6 +220,11 @@ class NacosPodIndex:
         report = self.by_address[ip][0]
         uid = get_reported_pod(report.ref)
         return NacosPod(uid, report, tuple(self._sidecar_reports.get(uid, ())))
+
+    def awaits_callers(self, ip: str) -> bool:
+        """Return whether the pod at an address is terminating, and has a sidecar that waits for callers."""
+        details = self.by_address[ip][0].entry.metadata if ip in self.by_address else {}
+        return details.get(STATE_KEY) == ReportedState.DRAINING and details.get(RELAY_KEY) == RELAY_UP
 
     def find_pod(self, uid: str) -> NacosPod | None:
         return next(map(self.find_pod_at, self.list_addresses(uid)), None)
