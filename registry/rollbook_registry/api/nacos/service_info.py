@@ -57,6 +57,9 @@ log = structlog.get_logger("rollbook.nacos")
 CACHE_MILLIS: Final = 10_000
 """How often Nacos 1.x clients poll for an instance list, in milliseconds."""
 
+LARGE_ZONE_LIST_INSTANCES: Final = 50
+"""A service with a zone preference can need dozens of lists at once, so they count as large sooner."""
+
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -234,6 +237,10 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
     def encode_list(self, key: ServiceKey, query: ServiceInfoQuery) -> bytes:
         return _encode(self.build_service_info(key, query))
 
+    def _needs_steps(self, service: Service, query: ServiceInfoQuery) -> bool:
+        has_zone = query.audience.factor > 1 and len(service.instances) > LARGE_ZONE_LIST_INSTANCES
+        return has_zone or self.is_large_list(service.key)
+
     def renew_ref_time(self, key: ServiceKey) -> None:
         """Give a service's lists a current ``lastRefTime``, without pushing them to existing subscribers."""
         if self._ref_times.expire_if_old(key):
@@ -376,7 +383,10 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
         self, key: ServiceKey, instances: Sequence[Instance], *, protected: bool
     ) -> list[HostInfo]:
         grouped_name, build_host = service_names.grouped_service_name(key), self._build_host
-        return [build_host(key, grouped_name, i, healthy=protected or i.healthy) for i in instances]
+        # The copies of a repeated entry are the same object, so build each host only once.
+        distinct = {id(i): i for i in instances}.items()
+        hosts = {n: build_host(key, grouped_name, i, healthy=protected or i.healthy) for n, i in distinct}
+        return [hosts[id(i)] for i in instances]
 
     def _wrap_hosts(
         self, key: ServiceKey, query: ServiceInfoQuery, hosts: list[HostInfo], *, protected: bool

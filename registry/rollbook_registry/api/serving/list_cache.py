@@ -10,6 +10,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import accumulate, chain
 from typing import Final, NamedTuple
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -38,11 +39,16 @@ MAX_CACHED_LARGE_BYTES: Final = 16 * 1024 * 1024
 """Maximum size of a cached list. Larger lists are encoded incrementally for each response."""
 
 
+type Conversion = Callable[[bytes], Steps[bytes]]
+"""Turns a list into another form, such as a compressed response. The function also identifies that form."""
+
+
 class _CachedLists(msgspec.Struct, gc=False):
     version: int
     is_synced: bool
     by_query: dict[object, bytes]
-    variants: dict[tuple[object, object], bytes | None] = {}
+    variants: dict[object, bytes] = {}
+    loading: dict[object, asyncio.Task[bytes | None]] = {}
     size: int = 0
 
 
@@ -62,7 +68,7 @@ class EncodedListCache[Query]:
         self._max_bytes = context.settings.max_list_cache
         self._subscriptions = registry.subscriptions
         self._cached: OrderedDict[ServiceKey, _CachedLists] = OrderedDict()
-        self._loading: dict[tuple[ServiceKey, Query, int, bool], asyncio.Task[bytes | None]] = {}
+        self._turns: WeakValueDictionary[ServiceKey, asyncio.Lock] = WeakValueDictionary()
         self.cached_bytes = 0
         # Without this, the lists of short-lived services would remain until they had filled the cache.
         registry.listeners[ServiceRemoved].append(lambda event: self._evict_service(event.service))
@@ -88,55 +94,63 @@ class EncodedListCache[Query]:
         sizes = accumulate(metadata_size(instance.metadata) for instance in service.instances.values())
         return any(size > LARGE_LIST_METADATA_BYTES for size in sizes)
 
+    def _needs_steps(self, service: Service, _query: Query, /) -> bool:
+        return self.is_large_list(service.key)
+
     def find_encoded_list(self, key: ServiceKey, query: Query) -> bytes | None:
         """Return an encoded list, or ``None`` if the caller must use :meth:`load_large_list`."""
-        service, cached = self._registry.catalog.get_service(key), self._cached.get(key)
-        if (
-            service is not None
-            and cached is not None
-            and cached.version == service.version
-            and cached.is_synced is self._subscriptions.initial_sync_complete
-            and (data := cached.by_query.get(query)) is not None
-            and len(data) <= MAX_CACHED_LARGE_BYTES
-        ):
-            return data
-        return None if self.is_large_list(key) else self.get_encoded_list(key, query)
-
-    async def load_large_list(self, key: ServiceKey, query: Query) -> bytes | None:
-        """Encode the current list in steps, or return ``None`` if it needs :meth:`encode_large_list`.
-
-        Concurrent callers share the work, because one change can end thousands of long polls.
-        """
         service = self._registry.catalog.get_service(key)
         if service is None:
             return self.encode_list(key, query)
-        lists = _CachedLists(service.version, self._subscriptions.initial_sync_complete, {})
-        name = (key, query, lists.version, lists.is_synced)
-        task = self._loading.get(name)
-        if task is None:
-            parts = self._encode_parts(service, query)
+        data = self._open_lists(service).by_query.get(query)
+        if data is not None and len(data) <= MAX_CACHED_LARGE_BYTES:
+            return data
+        return None if self._needs_steps(service, query) else self.get_encoded_list(key, query)
+
+    async def load_large_list(
+        self, key: ServiceKey, query: Query, convert: Conversion | None = None
+    ) -> bytes | None:
+        """Encode the current list in steps, or return ``None`` if it needs :meth:`encode_large_list`.
+
+        Concurrent callers share the work, because one change can end thousands of long polls. With
+        ``convert``, only the converted list is returned and cached, because it can be far smaller.
+        """
+        service = self._registry.catalog.get_service(key)
+        if service is None:
+            return None
+        lists, name = self._open_lists(service), (query, convert)
+        if name in lists.variants:
+            return lists.variants[name]
+        if name not in lists.loading:
+            data = lists.by_query.get(query)
+            parts = iter([data]) if data else self._encode_parts(service, query)
             # Take the first part now, so that the list has the version that the callers saw.
-            started = chain([next(parts)], parts)
-            task = self._loading[name] = asyncio.create_task(self._join_list(service, query, lists, started))
-            task.add_done_callback(lambda _: self._loading.pop(name))
-        return await asyncio.shield(task)
+            joining = self._join_list(key, query, convert, lists, chain([next(parts)], parts))
+            lists.loading[name] = asyncio.create_task(joining)
+            lists.loading[name].add_done_callback(lambda _: lists.loading.pop(name))
+        return await asyncio.shield(lists.loading[name])
 
     async def _join_list(
-        self, service: Service, query: Query, lists: _CachedLists, parts: Iterator[bytes]
+        self,
+        key: ServiceKey,
+        query: Query,
+        convert: Conversion | None,
+        lists: _CachedLists,
+        parts: Iterator[bytes],
     ) -> bytes | None:
-        joined = bytearray()
-        async for part in paced(parts):
-            joined += part
-            if len(joined) > MAX_CACHED_LARGE_BYTES:
-                return None
-        data = bytes(joined)
-        if service.version == lists.version:
-            cached = self._cached.get(service.key)
-            if cached is None or (cached.version, cached.is_synced) != (lists.version, lists.is_synced):
-                self._evict_service(service.key)
-                cached = lists
-            if query not in cached.by_query and len(cached.by_query) < MAX_CACHED_QUERIES:
-                self._cache_list(service.key, cached, query, data)
+        # A service can need dozens of lists at once. Taking turns limits the memory and the time per step.
+        async with self._turns.setdefault(key, asyncio.Lock()):
+            joined = bytearray()
+            async for part in paced(parts):
+                joined += part
+                if len(joined) > MAX_CACHED_LARGE_BYTES:
+                    return None
+            data = await run_paced(convert(bytes(joined))) if convert else bytes(joined)
+        if convert and self._cached.get(key) is lists:
+            lists.variants[query, convert] = data
+            self._add_size(key, query, data)
+        elif self._cached.get(key) is lists:
+            self._cache_list(key, query, data)
         return data
 
     def encode_large_list(self, key: ServiceKey, query: Query) -> Iterator[bytes]:
@@ -148,50 +162,30 @@ class EncodedListCache[Query]:
         service = self._registry.catalog.get_service(key)
         if service is None:
             return self.encode_list(key, query)
-        is_synced = self._subscriptions.initial_sync_complete
-        cached = self._cached.get(key)
-        if cached is None or cached.version != service.version or cached.is_synced is not is_synced:
-            self._evict_service(key)
-            cached = _CachedLists(service.version, is_synced, {})
-        data = cached.by_query.get(query)
+        data = self._open_lists(service).by_query.get(query)
         if data is None:
             data = self.encode_list(key, query)
-            if len(cached.by_query) < MAX_CACHED_QUERIES or query == self.default_query:
-                self._cache_list(service.key, cached, query, data)
+            self._cache_list(key, query, data)
         return data
 
-    async def load_variant(
-        self, key: ServiceKey, query: Query, data: bytes, name: object, make: Callable[[], Steps[bytes]]
-    ) -> bytes | None:
-        """Return another form of the list ``data``, such as a compressed response, and cache it too.
+    def _open_lists(self, service: Service) -> _CachedLists:
+        """Return the entry for a service's current version, which replaces any outdated entry."""
+        cached, is_synced = self._cached.get(service.key), self._subscriptions.initial_sync_complete
+        if cached is None or cached.version != service.version or cached.is_synced is not is_synced:
+            self._evict_service(service.key)
+            cached = self._cached[service.key] = _CachedLists(service.version, is_synced, {})
+        return cached
 
-        The result is ``None`` if the list is not cached, or if another caller is still building the variant.
-        Each variant is therefore built at most once per list, regardless of the number of callers.
-        """
-        cached = self._cached.get(key)
-        if cached is None or cached.by_query.get(query) is not data:
-            return None
-        if (query, name) in cached.variants:
-            return cached.variants[query, name]
-        cached.variants[query, name] = None
-        try:
-            variant = await run_paced(make())
-        finally:
-            del cached.variants[query, name]
-        if self._cached.get(key) is cached:
-            cached.variants[query, name] = variant
-            self._add_size(cached, query, variant)
-        return variant
+    def _cache_list(self, key: ServiceKey, query: Query, data: bytes) -> None:
+        by_query = self._cached[key].by_query
+        if query not in by_query and (len(by_query) < MAX_CACHED_QUERIES or query == self.default_query):
+            by_query[query] = data
+            self._add_size(key, query, data)
 
-    def _cache_list(self, key: ServiceKey, cached: _CachedLists, query: Query, data: bytes) -> None:
-        cached.by_query[query] = data
-        self._cached[key] = cached
-        self._cached.move_to_end(key)
-        self._add_size(cached, query, data)
-
-    def _add_size(self, cached: _CachedLists, query: Query, data: bytes) -> None:
+    def _add_size(self, key: ServiceKey, query: Query, data: bytes) -> None:
         size = len(data) + ENTRY_OVERHEAD_BYTES + self._measure_query(query)
-        cached.size += size
+        self._cached.move_to_end(key)
+        self._cached[key].size += size
         self.cached_bytes += size
         while self.cached_bytes > self._max_bytes:
             self._evict_service(next(iter(self._cached)))

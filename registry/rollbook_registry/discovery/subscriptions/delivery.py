@@ -236,6 +236,9 @@ class ListDelivery:
         if service is not None and service.private:
             data = subscriber.encode_private_push(topic.key, self._frames.format_revision(version))
         if data is None:
+            basis = subscription.sent_basis
+            if basis and basis == subscriber.find_basis(topic.key) and self._skip_push(subscription, version):
+                return None
             encoding = subscriber.find_encoding(topic.key)
             data = self._frames.encode_list(
                 topic, topic.key, service, base_version, encoding, hides_secrets=subscription.hides_secrets
@@ -250,15 +253,22 @@ class ListDelivery:
         """Advance a subscription to a version, and return whether the frame must be sent."""
         subscription.sent_version = version
         if isinstance(data, FullListFrame):
-            if data.digest == subscription.sent_digest and subscription not in self._unacknowledged:
-                subscription.changed_at = None
-                self._confirm_version(subscription, version)
+            subscription.sent_basis = data.basis
+            if data.digest == subscription.sent_digest and self._skip_push(subscription, version):
                 return False
             subscription.sent_digest = data.digest
         now = self._clock()
         self._unacknowledged.setdefault(subscription, now)
         if subscription.changed_at is not None:  # An initial list is not part of a round.
             add_push_cost(subscription, data, now)
+        return True
+
+    def _skip_push(self, subscription: Subscription, version: int) -> bool:
+        """Confirm a version whose list equals the last push, unless the subscriber may not have that list."""
+        if subscription.sent_digest is None or subscription in self._unacknowledged:
+            return False
+        subscription.sent_version, subscription.changed_at = version, None
+        self._confirm_version(subscription, version)
         return True
 
     def _encode_large_list(self, subscription: Subscription) -> Steps[tuple[int, bytes]]:

@@ -35,9 +35,11 @@ class FullListFrame(bytes):
 
     Attributes:
         digest: Identifies what the subscriber sees, regardless of the service's version.
+        basis: The result of `Subscriber.find_basis` when the list was read.
     """
 
     digest: int
+    basis: int | None = None
 
 
 class ListEncoding(Protocol):

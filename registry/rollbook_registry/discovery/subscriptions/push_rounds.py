@@ -28,8 +28,7 @@ EXPENSIVE_ROUND_SECONDS: Final = 0.02
 
 PAUSE_FACTOR: Final = 10
 MAX_PAUSE_SECONDS: Final = 0.5
-MAX_EXTENSION_SECONDS: Final = 0.75
-"""The extension of the longest pause. A shorter pause is extended in proportion."""
+MAX_EXTENDED_SECONDS: Final = 1.25
 
 _SECONDS_PER_BYTE: Final = 2e-9
 
@@ -59,7 +58,6 @@ class PushRounds:
         self._request_flush = request_flush
         self._queued: dict[Topic, float] = {}
         self._paused: dict[Topic, float] = {}
-        self._extended: set[Topic] = set()
 
     def __contains__(self, topic: Topic) -> bool:
         return topic in self._queued or topic in self._paused
@@ -89,13 +87,13 @@ class PushRounds:
 
     def forbid_extension(self, topic: Topic) -> None:
         """Start the topic's next round as soon as its normal pause has ended."""
+        if topic.known_instances is not None and topic in self._paused:
+            remaining = max(0.0, topic.pause_ends_at - self._clock())
+            self._call_later(remaining, partial(self._end_pause, topic, self._paused[topic]))
         topic.known_instances = None
-        if topic in self._extended:
-            self._end_pause(topic, self._paused[topic])
 
     def remove_topic(self, topic: Topic) -> float | None:
         """Forget a topic's waiting changes, and return the time of the oldest one."""
-        self._extended.discard(topic)
         return self._queued.pop(topic, self._paused.pop(topic, None))
 
     def start_round(self) -> tuple[Topic, float] | None:
@@ -106,26 +104,24 @@ class PushRounds:
             pause = min(MAX_PAUSE_SECONDS, PAUSE_FACTOR * topic.round_seconds)
             remaining = topic.last_push_at + pause - self._clock()
             if topic.round_seconds < EXPENSIVE_ROUND_SECONDS or remaining <= 0:
-                service = self._get_service(topic.key) if topic.has_paused else None
+                service = self._get_service(topic.key) if topic.pause_ends_at else None
                 topic.known_instances = service.instances.copy() if service else None
-                topic.round_seconds, topic.has_paused = 0.0, False
+                topic.round_seconds = topic.pause_ends_at = 0.0
                 return topic, changed_at
-            self._paused[topic], topic.has_paused = changed_at, True
-            extension = MAX_EXTENSION_SECONDS * pause / MAX_PAUSE_SECONDS
-            self._call_later(remaining, partial(self._end_pause, topic, changed_at, extension))
+            self._paused[topic], topic.pause_ends_at = changed_at, topic.last_push_at + pause
+            extension = (
+                0.0
+                if topic.known_instances is None
+                else pause * (MAX_EXTENDED_SECONDS / MAX_PAUSE_SECONDS - 1)
+            )
+            self._call_later(remaining + extension, partial(self._end_pause, topic, changed_at))
         return None
 
-    def _end_pause(self, topic: Topic, changed_at: float, extension: float = 0.0) -> None:
-        if self._paused.get(topic) != changed_at:
-            return  # This timer belongs to a pause that has ended early.
-        if extension and topic.known_instances is not None:
-            self._extended.add(topic)
-            self._call_later(extension, partial(self._end_pause, topic, changed_at))
-            return
-        self.remove_topic(topic)
-        topic.round_seconds = 0.0  # A late push to a slow subscriber must not extend the pause.
-        self._queued[topic] = changed_at
-        self._request_flush()
+    def _end_pause(self, topic: Topic, changed_at: float) -> None:
+        if self._paused.get(topic) == changed_at:  # Otherwise, this timer's pause has ended early.
+            topic.round_seconds = 0.0  # A late push to a slow subscriber must not extend the pause.
+            self._queued[topic] = self._paused.pop(topic)
+            self._request_flush()
 
 
 def add_push_cost(subscription: Subscription, data: bytes, now: float) -> None:

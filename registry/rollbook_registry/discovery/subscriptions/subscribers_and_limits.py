@@ -85,6 +85,10 @@ class Subscriber:
         """Return the encoding that this subscriber needs for the current version of a service."""
         return self.encoding
 
+    def find_basis(self, _key: ServiceKey, /) -> int | None:
+        """Return a number that changes whenever this subscriber's list does, if it is cheap to find."""
+        return None
+
     def encode_private_push(self, _key: ServiceKey, _revision: str, /) -> bytes | None:
         """Return a frame with this subscriber's private instances, or ``None`` to send the shared list."""
         return None
@@ -164,17 +168,16 @@ class Topic(EncodedList):
     Attributes:
         round_seconds: The estimated CPU time of the pushes since the latest round began (see `push_rounds`).
         last_push_at: Time of the last of those pushes.
-        has_paused: Whether the next round has had to wait.
+        pause_ends_at: When the pause before the next round ends unless it is extended, or 0 without a pause.
         known_instances: The instances that callers may be using, or ``None`` if no pause may be extended.
     """
 
-    __slots__ = ("has_paused", "key", "known_instances", "last_push_at", "round_seconds", "subscriptions")
+    __slots__ = ("key", "known_instances", "last_push_at", "pause_ends_at", "round_seconds", "subscriptions")
 
     def __init__(self, key: ServiceKey) -> None:
         super().__init__()
         self.key = key
-        self.round_seconds = self.last_push_at = 0.0
-        self.has_paused = False
+        self.round_seconds = self.last_push_at = self.pause_ends_at = 0.0
         self.known_instances: dict[InstanceKey, Instance] | None = None
         self.subscriptions: dict[Subscription, None] = {}
 
@@ -188,6 +191,7 @@ class Subscription:
         sent_version: The last version sent. A frame is in flight while this differs from ``acked_version``.
         sent_digest: The digest of the last `FullListFrame` sent, or ``None`` if the client may have another
             list.
+        sent_basis: The basis of that frame.
         changed_at: Time of the change that is in flight or is next to be sent.
         pending_at: Time of the first change that is waiting behind the frame in flight.
     """
@@ -199,6 +203,7 @@ class Subscription:
         "ended",
         "hides_secrets",
         "pending_at",
+        "sent_basis",
         "sent_digest",
         "sent_version",
         "subscriber",
@@ -213,6 +218,7 @@ class Subscription:
         self.hides_secrets = False
         self.sent_version = NO_VERSION
         self.acked_version = NO_VERSION
+        self.sent_basis: int | None = None
         self.sent_digest: int | None = None
         self.changed_at: float | None = None
         self.pending_at: float | None = None

@@ -17,11 +17,7 @@ from rollbook_registry.discovery.subscriptions.initial_list_queue import NoticeQ
 from rollbook_registry.discovery.subscriptions.list_frames import ListFrames
 from rollbook_registry.discovery.subscriptions.pattern_cpu_budget import PatternWork
 from rollbook_registry.discovery.subscriptions.pattern_subscriptions import PatternSubscriptions
-from rollbook_registry.discovery.subscriptions.push_rounds import (
-    MAX_EXTENSION_SECONDS,
-    MAX_PAUSE_SECONDS,
-    PushRounds,
-)
+from rollbook_registry.discovery.subscriptions.push_rounds import MAX_EXTENDED_SECONDS, PushRounds
 from rollbook_registry.discovery.subscriptions.subscriber_reports import (
     ClientSubscription,
     SubscriberReporter,
@@ -357,7 +353,7 @@ class Subscriptions:
             if (topic := self._topics.get(key)) is None:
                 continue
             delay = min(PROXY_DELAY, topic.changed_at + PROXY_DELAY - self._wall(), max_proxy_delay)
-            if max_proxy_delay < MAX_PAUSE_SECONDS + MAX_EXTENSION_SECONDS:
+            if max_proxy_delay < MAX_EXTENDED_SECONDS:
                 self._rounds.forbid_extension(topic)  # The barrier would time out first.
             for subscription in topic.subscriptions:
                 if subscription.acked_version < version:

@@ -146,6 +146,9 @@ class GrpcSubscriber(Subscriber):
             return encoding
         return encoding.adapt_to_pod(key, pod.uid)
 
+    def find_basis(self, key: ServiceKey, /) -> int | None:
+        return self.encoding.find_basis(key)
+
     def encode_large_list(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
         key = ServiceKey(snapshot.namespace, snapshot.group, snapshot.service)
         return self.find_encoding(key).encode_large_push(snapshot)

@@ -5,7 +5,8 @@ They correspond to the handlers in ``com.alibaba.nacos.naming.remote.rpc.handler
 
 import contextlib
 from collections.abc import Awaitable, Callable
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -17,7 +18,7 @@ from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE
 from rollbook_common.nacos import messages
 from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY
 from rollbook_common.program.pacing import paced, run_paced, select_paced
-from rollbook_common.program.pausable_computations import sort_in_steps
+from rollbook_common.program.pausable_computations import Steps, sort_in_steps
 from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.client_kinds import CallerKind
 from rollbook_registry.api.nacos.context import NacosContext, page_slice
@@ -35,6 +36,20 @@ type RequestHandler = Callable[..., Awaitable[messages.NacosResponse | bytes]]
 
 REGISTER: Final = "registerInstance"
 DEREGISTER: Final = "deregisterInstance"
+
+
+class _ListResponse(NamedTuple):
+    make: Callable[..., messages.NacosResponse]
+
+    def wrap(self, data: bytes) -> messages.NacosResponse:
+        return self.make(service_info=msgspec.Raw(data))
+
+    def compress(self, data: bytes) -> Steps[bytes]:
+        return compress_message(messages.encode_message(self.wrap(data)))
+
+
+_SUBSCRIBED_LIST: Final = _ListResponse(partial(messages.SubscribeServiceResponse, message="success"))
+_QUERIED_LIST: Final = _ListResponse(messages.QueryServiceResponse)
 
 
 class NamingRequestHandlers:
@@ -180,36 +195,25 @@ class NamingRequestHandlers:
         """Respond to a lookup or a subscription, with a compressed message if other clients can share it."""
         if self._access.hides_secrets(identity, key):
             query = query.without_secrets()
-        data = await self._encode_list(connection, key, query)
-        response: messages.NacosResponse
-        if isinstance(request, messages.SubscribeRequest):
-            response = messages.SubscribeServiceResponse(message="success", service_info=msgspec.Raw(data))
-        else:
-            response = messages.QueryServiceResponse(service_info=msgspec.Raw(data))
-        # A response that echoes a request ID cannot be shared. The Java and Python clients send no ID.
-        if request.request_id or len(data) < MIN_COMPRESSED_BYTES or not connection.stream.accepts_gzip:
-            return response
-        compressed = await self._context.service_info_cache.load_variant(
-            key, query, data, type(response), lambda: compress_message(messages.encode_message(response))
-        )
-        return compressed or response
-
-    async def _encode_list(
-        self, connection: NacosConnection, key: ServiceKey, query: ServiceInfoQuery
-    ) -> bytes:
         lists = self._context.service_info_cache
+        form = _SUBSCRIBED_LIST if isinstance(request, messages.SubscribeRequest) else _QUERIED_LIST
         has_private = key in self._context.registry.catalog.services.with_private
         if has_private and (private := lists.encode_private_list(key, query, connection.machine)):
-            return private
+            return form.wrap(private)
+        # A response that echoes a request ID cannot be shared. The Java and Python clients send no ID.
+        convert = form.compress if connection.stream.accepts_gzip and not request.request_id else None
         data = lists.find_encoded_list(key, query)
         if data is None:
             # Encode one large list at a time, so that a client's concurrent queries do not each hold a copy.
             async with connection.large_list_turn:
                 await connection.stream.wait_until_writable()
-                data = await lists.load_large_list(key, query) or b"".join(
-                    [part async for part in paced(lists.encode_large_list(key, query))]
-                )
-        return data
+                data = await lists.load_large_list(key, query, convert)
+                if data and convert:
+                    return data
+                data = data or b"".join([part async for part in paced(lists.encode_large_list(key, query))])
+        elif convert and len(data) >= MIN_COMPRESSED_BYTES:
+            return await lists.load_large_list(key, query, convert) or form.wrap(data)
+        return form.wrap(data)
 
     async def handle_service_list(
         self, _: NacosConnection, identity: ClientIdentity, request: messages.ServiceListRequest

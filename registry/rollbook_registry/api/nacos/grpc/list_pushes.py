@@ -64,12 +64,21 @@ class GrpcPushEncoder:
         self._service_info_cache = service_info_cache
         self.query = query
         self._accepts_gzip = accepts_gzip
+        self._adapted: GrpcPushEncoder | None = None
 
     def adapt_to_pod(self, key: ServiceKey, uid: str) -> GrpcPushEncoder:
         query = self._service_info_cache.adapt_to_pod(key, self.query, uid)
         if query is self.query:
             return self
-        return GrpcPushEncoder(self._service_info_cache, query, accepts_gzip=self._accepts_gzip)
+        if self._adapted is None or self._adapted.query != query:  # Each push asks several times.
+            self._adapted = GrpcPushEncoder(self._service_info_cache, query, accepts_gzip=self._accepts_gzip)
+        return self._adapted
+
+    def find_basis(self, key: ServiceKey) -> int | None:
+        """Return the first version of the service's plan, if the list depends on nothing but that plan."""
+        plan = self._service_info_cache.shares.find_plan(key)
+        is_complete = plan and plan.serving and not (self.query.clusters or self.query.is_for_bridge)
+        return plan.first_version if plan and is_complete else None
 
     def without_secrets(self) -> GrpcPushEncoder:
         query = self.query.without_secrets()
@@ -84,21 +93,21 @@ class GrpcPushEncoder:
             # Other frame types belong to pattern subscriptions, which Nacos clients cannot create.
             raise TypeError(f"{type(frame).__name__} does not contain an instance list")
         key = ServiceKey(frame.namespace, frame.group, frame.service)
-        data = self._service_info_cache.get_encoded_list(key, self.query)
-        if self._accepts_gzip and len(data) > MAX_COMPRESSED_AT_ONCE:
+        data = self._service_info_cache.find_encoded_list(key, self.query)
+        if data is None or (self._accepts_gzip and len(data) > MAX_COMPRESSED_AT_ONCE):
             return NEEDS_STEPS
-        return finish_steps(self._wrap_list(key, frame.revision, data, compress=self._accepts_gzip))
+        return finish_steps(self.encode_large_push(frame))
 
     def encode_large_push(self, snapshot: protocol.Snapshot) -> Steps[bytes]:
         key = ServiceKey(snapshot.namespace, snapshot.group, snapshot.service)
-        data = self._service_info_cache.find_encoded_list(key, self.query)
+        data, basis = self._service_info_cache.find_encoded_list(key, self.query), self.find_basis(key)
         joined = bytearray()
         for part in () if data else self._service_info_cache.encode_large_list(key, self.query):
             joined += part
             yield
-        return (
-            yield from self._wrap_list(key, snapshot.revision, data or joined, compress=self._accepts_gzip)
-        )
+        push = yield from self._wrap_list(key, snapshot.revision, data or joined, compress=self._accepts_gzip)
+        push.basis = basis
+        return push
 
     def encode_private_push(self, key: ServiceKey, revision: str, machine: Machine) -> bytes | None:
         data = self._service_info_cache.encode_private_list(key, self.query, machine)
@@ -106,7 +115,7 @@ class GrpcPushEncoder:
 
     def _wrap_list(
         self, key: ServiceKey, revision: str, data: bytes | bytearray, *, compress: bool
-    ) -> Steps[bytes]:
+    ) -> Steps[FullListFrame]:
         request_id = str(PushId(revision, key, self.query.clusters))
         message = encode_message(NotifySubscriber(request_id=request_id, service_info=msgspec.Raw(data)))
         yield

@@ -15,6 +15,7 @@ from rollbook_common.program.pausable_computations import Steps
 from rollbook_registry.api.nacos.client_kinds import CallerKind
 from rollbook_registry.api.nacos.shares.plans import DEFAULT_AUDIENCE, Audience, SharePlan
 from rollbook_registry.discovery.registry import Registry
+from rollbook_registry.naming.model.events import ServiceChanged, ServiceRemoved
 from rollbook_registry.naming.model.services import Service
 
 CHECK_INTERVAL: Final = 1.0
@@ -39,6 +40,9 @@ class SharePlanner:
         self._select = select
         self._plans: dict[ServiceKey, SharePlan] = {}
         self.wall: Callable[[], float] = time.time
+        self._changed_services = set(registry.catalog.durable_records.service_settings)
+        for kind in (ServiceChanged, ServiceRemoved):
+            registry.listeners[kind].append(lambda event: self._changed_services.add(event.service))
 
     def find_plan(self, key: ServiceKey) -> SharePlan | None:
         """Return the plan for a service's current version, or ``None`` if no setting affects shares."""
@@ -52,7 +56,10 @@ class SharePlanner:
         if service is None:
             return None
         if plan is None or plan.version != service.version:
-            plan = self._plans[key] = self._make_plan(service, plan)
+            fresh = self._make_plan(service, plan)
+            if plan is None or plan.content != fresh.content or plan.is_outdated(fresh):
+                plan = self._plans[key] = fresh
+            plan.version, plan.next_step_at = fresh.version, fresh.next_step_at
         return plan
 
     def _make_plan(self, service: Service, previous: SharePlan | None) -> SharePlan:
@@ -145,16 +152,20 @@ class SharePlanner:
             await asyncio.sleep(CHECK_INTERVAL)
 
     def check_plans(self) -> Steps[None]:
-        """Check only the plans whose next step is due or whose pods have changed."""
-        catalog = self._registry.catalog
+        """Check only the plans whose next step is due, or whose service or pods have changed."""
+        catalog, wall = self._registry.catalog, self.wall()
         changed = catalog.groups.nacos_pods.placements.take_changes()
-        for key in {*self._plans, *catalog.durable_records.service_settings}:
+        due = {
+            k for k, p in self._plans.items() if p.next_step_at <= wall or not changed.isdisjoint(p.inputs)
+        }
+        keys, self._changed_services = due | self._changed_services, set()
+        for key in keys:
             if catalog.durable_records.subscriber_settings(key).balancing.slow_start:
                 self.find_plan(key)  # Record the arrivals even if this replica has no callers yet.
             service, plan = catalog.get_service(key), self._plans.get(key)
             if service is None or plan is None or service.version != plan.version:
                 self._plans.pop(key, None)
-            elif plan.next_step_at <= self.wall() or not changed.isdisjoint(plan.inputs):
+            elif key in due:
                 fresh = self._make_plan(service, plan)
                 plan.next_step_at = fresh.next_step_at
                 if plan.is_outdated(fresh):

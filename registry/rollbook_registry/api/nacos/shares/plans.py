@@ -60,6 +60,9 @@ class SharePlan:
     Attributes:
         base_weights: The weight that each override is compared with (see `_find_base_weights`).
         overrides: The ratio of each override to its base weight.
+        first_version: The version for which the plan was made. A later version keeps the plan if its lists
+            are the same, which means that ``content`` is equal and `is_outdated` returns false.
+        content: What the service contributes to a list that has no cluster filter and no placeholder.
         inputs: The addresses, pod UIDs, and workloads whose reports this plan depends on.
         inexact_shares: The results of `compare_shares` for each list.
     """
@@ -74,13 +77,14 @@ class SharePlan:
         *,
         protected: bool,
     ) -> None:
-        self.version = service.version
+        self.version = self.first_version = service.version
         self.balancing = catalog.durable_records.subscriber_settings(service.key).balancing
         self._dubbo_providers = {each.key for each in shown if is_dubbo_provider(each.metadata)}
         self._is_mixed = bool(self._dubbo_providers) and any(is_spring_instance(i.metadata) for i in shown)
         self._placements = catalog.groups.nacos_pods.placements
         self._pods: dict[str, Placement | None] = {}
         self._preferences: dict[tuple[str, CallerKind], ZonePreference] = {}
+        self._by_spread: dict[Hashable, ZonePreference] = {}
         self._supplies: dict[CallerKind, tuple[list[dict[str, ZoneSupply]], float]] = {}
         self.inexact_shares: dict[Hashable, InexactShare | None] = {}
         self.inputs = {each.ip for each in shown}
@@ -89,6 +93,10 @@ class SharePlan:
 
         candidates = [each for each in shown if each.port != NO_PORT and (each.healthy or protected)]
         bases = self.base_weights = _find_base_weights(catalog, service, candidates)
+        # An override can change a Dubbo provider's entry without changing the instance.
+        dubbo = [i for i in shown if i.key in self._dubbo_providers and catalog.durable_records.overrides]
+        dubbo_overrides = [catalog.find_override(instance_ref(service.key, each)) for each in dubbo]
+        self.content = shown, protected, self.balancing, bases, dubbo_overrides
         self.overrides = {i.key: i.weight / bases[i.key] for i in candidates if i.key in bases}
         serving = [each for each in candidates if each.weight]
         subsets = [
@@ -145,7 +153,10 @@ class SharePlan:
                 self._supplies[caller] = self._measure_supplies(caller)
             supplies, max_entries = self._supplies[caller]
             callers = self._placements.ready_pods.get(workload, Counter())
-            self._preferences[workload, caller] = choose_zone_factors(supplies, callers, max_entries)
+            spread = caller, frozenset(callers.items())  # Many workloads are spread in the same way.
+            if spread not in self._by_spread:
+                self._by_spread[spread] = choose_zone_factors(supplies, callers, max_entries)
+            self._preferences[workload, caller] = self._by_spread[spread]
             self.inputs.add(workload)
         return self._preferences[workload, caller]
 
@@ -215,7 +226,7 @@ class SharePlan:
         return worst if worst and worst.error > SHARE_TOLERANCE else None
 
     def is_outdated(self, fresh: SharePlan) -> bool:
-        """Return whether a new plan for the same version would give any caller a different list."""
+        """Return whether a new plan with the same content would give any caller a different list."""
         if (self.slow_start, self._providers) != (fresh.slow_start, fresh._providers):
             return True
         for uid, known in list(self._pods.items()):
