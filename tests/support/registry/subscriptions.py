@@ -14,6 +14,7 @@ class SubscriptionsHarness:
             boot=boot, get_service=state.catalog.get_service,
             services_in=state.catalog.services.services_in, wall=lambda: 0.0, clock=lambda: self.now,
             on_acknowledged=lambda _: None, on_coalesced=lambda _: None,
+            awaits_callers=state.catalog.groups.nacos_pods.awaits_callers,
         )  # fmt: skip
 
     def deliver_events(self):

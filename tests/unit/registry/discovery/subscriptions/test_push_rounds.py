@@ -1,12 +1,18 @@
 """A burst of changes to an expensive service is merged, while other changes are pushed immediately."""
 
+import random
+
+import msgspec
 import pytest
 from tests.support.registry.catalog import ORDERS, SimulatedCatalog, a_ref, an_entry, key_of
 from tests.support.registry.subscriptions import SubscriptionsHarness
 
 from rollbook import protocol
-from rollbook_registry.discovery.subscriptions.push_rounds import MAX_PAUSE_SECONDS
+from rollbook.model.records import Override, ServiceSettings
+from rollbook_common.kubernetes.pod_report_format import RELAY_KEY, ReportedState, make_pod_report
+from rollbook_registry.discovery.subscriptions.push_rounds import MAX_EXTENDED_SECONDS, MAX_PAUSE_SECONDS
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
+from rollbook_registry.naming.model.record_kinds import OverrideChange, ServiceSettingsChange
 
 CODEC = protocol.FrameCodec(protocol.MSGPACK_SUBPROTOCOL)
 
@@ -18,26 +24,26 @@ class Caller(Subscriber):
 
     def __init__(self, scene, push_seconds):
         super().__init__(CODEC)
-        self.scene, self.push_seconds = scene, push_seconds
+        self.scene, self.push_seconds, self.call_later = scene, push_seconds, scene.call_later
         self.times, self.ports, self.unacknowledged, self.is_slow = [], [], None, False
 
     def send_frame(self, data):
         self.unacknowledged = CODEC.decode_registry_frame(data)
         self.ports = [instance.port for instance in self.unacknowledged.instances]
+        self.serving = {i.port for i in self.unacknowledged.instances if i.healthy and i.enabled}
         self.times.append(self.scene.now)
 
 
 class Scene(SubscriptionsHarness):
     """Subscriptions in virtual time."""
 
-    def __init__(self):
-        super().__init__(SimulatedCatalog())
+    def __init__(self, ordinal=0):
+        super().__init__(SimulatedCatalog(ordinal=ordinal))
         self.timers, self.callers, self.is_pending = [], [], False
         self.subscriptions.on_pending = lambda: setattr(self, "is_pending", True)
-        self.subscriptions.call_later = lambda delay, callback: self.timers.append(
-            (self.now + delay, callback)
-        )
-        self.change(1)
+        self.subscriptions.call_later = self.call_later
+        if not ordinal:
+            self.change(1)
 
     def add_callers(self, round_seconds, key=ORDERS):
         """Add ten callers, for which one round has the given cost."""
@@ -54,6 +60,9 @@ class Scene(SubscriptionsHarness):
         self.state.enter("a", an_entry(port, service=service))
         self.deliver_events()
         self.run()
+
+    def call_later(self, delay, callback):
+        self.timers.append((self.now + delay, callback))
 
     def run(self):
         while self.is_pending or any(c.unacknowledged and not c.is_slow for c in self.callers):
@@ -80,13 +89,13 @@ def test_the_first_change_is_immediate_and_later_rounds_wait_in_proportion_to_th
 ):
     scene = Scene()
     callers = scene.add_callers(round_seconds)
-    for port in range(2, 57):
+    for port in range(2, 107):
         scene.change(port)
         scene.advance(pause / 20)
-    scene.advance(pause)
+    scene.advance(3 * pause)
     for caller in callers:
-        assert caller.times == pytest.approx([0, pause, 2 * pause, 3 * pause], abs=0.01)
-        assert caller.ports == list(range(1, 57))
+        assert caller.times == pytest.approx([0, pause, 3.5 * pause, 6 * pause], abs=0.01)
+        assert caller.ports == list(range(1, 107))
     assert not scene.timers
 
 
@@ -173,3 +182,185 @@ def test_a_pause_outlives_no_subscription():
     assert not scene.subscriptions._delivery._rounds._paused
     scene.advance(10)
     assert callers[0].times == [0]
+
+
+# --- rolling updates ---------------------------------------------------------------------------------------
+
+
+class Wave:
+    """A rolling update on the first of two replicas. Its second round has just been sent, at time 0.5.
+
+    Pod N has the address 10.0.1.N and the port N. The first caller of each replica is in ``callers``.
+    """
+
+    def __init__(self):
+        self.scenes = Scene(), Scene(ordinal=1)
+        self.state = self.scenes[0].state
+        self.state.release("a")
+        for number in range(10, 14):
+            self.add(number)
+        self.callers = [scene.add_callers(3.0)[0] for scene in self.scenes]
+        self.add(14)
+        self.add(15)
+        self.advance(MAX_PAUSE_SECONDS)
+        for caller in self.callers:
+            assert caller.times == [0, MAX_PAUSE_SECONDS]
+            caller.times.clear()
+
+    def settle(self):
+        writes, self.state.writes = self.state.writes, []
+        for write in writes:
+            self.scenes[1].state.apply_write(write, origin=0)
+        for scene in self.scenes:
+            scene.deliver_events()
+            scene.run()
+
+    def advance(self, seconds):
+        for scene in self.scenes:
+            scene.advance(seconds)
+
+    def report(self, number, state, relay="up"):
+        report = make_pod_report(f"pod-{number}", f"10.0.1.{number}", state)
+        metadata = report.metadata | ({RELAY_KEY: relay} if relay else {})
+        self.state.enter(
+            "operator", msgspec.structs.replace(report, metadata=metadata), operator=True, epoch=1
+        )
+        self.settle()
+
+    def register(self, number, **fields):
+        self.state.enter(f"app-{number}", an_entry(number, ip=f"10.0.1.{number}", **fields))
+        self.settle()
+
+    def add(self, number):
+        self.report(number, ReportedState.STARTING)
+        self.register(number)
+        self.report(number, ReportedState.READY)
+
+    def drain(self, number, relay="up"):
+        self.report(number, ReportedState.DRAINING, relay)
+
+    def stop(self, number):
+        self.state.release(f"app-{number}")
+        self.settle()
+
+    def apply_record(self, change):
+        for scene in self.scenes:
+            scene.state.apply_records(change)
+        self.settle()
+
+    def list_push_times(self):
+        self.advance(10)
+        first, second = (caller.times for caller in self.callers)
+        assert first == second
+        return first
+
+
+EXTENDED_END = MAX_PAUSE_SECONDS + MAX_EXTENDED_SECONDS
+URGENT_CHANGES = {
+    "a pod crashes": lambda wave: wave.stop(11),
+    "a pod that no round has announced crashes": lambda wave: wave.stop(16),
+    "a drained pod stops without waiting": lambda wave: wave.stop(10),
+    "a pod becomes unready": lambda wave: wave.report(11, ReportedState.UNREADY),
+    "a pod has stopped": lambda wave: wave.report(11, ReportedState.STOPPED),
+    "a pod without a sidecar terminates": lambda wave: wave.drain(11, relay=""),
+    "a pod whose sidecar is down terminates": lambda wave: wave.drain(11, relay="down"),
+    "a health check fails": lambda wave: wave.register(11, alive=False),
+    "an application disables itself": lambda wave: wave.register(11, enabled=False),
+    "a weight changes": lambda wave: wave.register(11, weight=0),
+    "an instance is taken offline": lambda wave: wave.apply_record(
+        OverrideChange(a_ref(11, ip="10.0.1.11"), Override(enabled=False))
+    ),
+    "a setting changes": lambda wave: wave.apply_record(
+        ServiceSettingsChange(ORDERS, ServiceSettings(protect_threshold=0.5))
+    ),
+}
+
+
+def test_new_pods_and_waiting_drains_are_merged_for_longer_on_every_replica():
+    wave, completed = Wave(), []
+    wave.add(16)
+    wave.drain(10)
+    for scene in wave.scenes:
+        scene.subscriptions.add_subscriber_barrier([ORDERS], lambda s=scene: completed.append(s.now), 9.5)
+    wave.advance(MAX_EXTENDED_SECONDS)
+    assert completed == [EXTENDED_END] * 2
+    assert all(caller.serving == set(range(11, 17)) for caller in wave.callers)
+    # The callers have dropped the pod, so its exit can wait too.
+    wave.stop(10)
+    assert wave.list_push_times() == [EXTENDED_END, EXTENDED_END + MAX_EXTENDED_SECONDS]
+
+
+@pytest.mark.parametrize(("delay", "expected"), [(0.0, 1.0), (0.25, 1.0), (0.75, 1.25)])
+@pytest.mark.parametrize("change", URGENT_CHANGES.values(), ids=URGENT_CHANGES)
+def test_any_other_change_waits_only_for_the_normal_pause(change, delay, expected):
+    wave, completed = Wave(), []
+    wave.add(16)
+    wave.drain(10)
+    for scene in wave.scenes:
+        scene.subscriptions.add_subscriber_barrier([ORDERS], lambda s=scene: completed.append(s.now), 9.5)
+    wave.advance(delay)
+    change(wave)
+    assert wave.list_push_times() == [expected]
+    assert completed == [expected] * 2
+
+
+def test_the_timer_of_a_canceled_extension_does_not_end_the_next_pause():
+    wave = Wave()
+    wave.add(16)
+    wave.stop(11)
+    wave.advance(MAX_PAUSE_SECONDS)
+    wave.add(17)
+    assert wave.list_push_times() == [1.0, 1.0 + MAX_EXTENDED_SECONDS]
+
+
+def test_the_first_pod_of_a_service_that_cannot_serve_is_not_delayed():
+    wave = Wave()
+    for number in range(10, 16):
+        wave.stop(number)
+    wave.advance(MAX_PAUSE_SECONDS)
+    wave.add(16)
+    assert wave.list_push_times() == [1.0, 1.5]
+
+
+@pytest.mark.parametrize(("feeds_proxies", "time_left"), [(True, 9.5), (False, 1.0)])
+def test_a_drain_that_ends_on_a_timer_prevents_the_extension(feeds_proxies, time_left):
+    wave = Wave()
+    wave.drain(10)
+    for scene, caller in zip(wave.scenes, wave.callers, strict=True):
+        caller.feeds_proxies = feeds_proxies
+        scene.subscriptions.add_subscriber_barrier([ORDERS], lambda: None, time_left)
+    assert wave.list_push_times() == [1.0]
+
+
+def test_a_slow_subscriber_that_missed_a_loss_does_not_wait_for_an_extension():
+    wave = Wave()
+    slow = wave.callers[0]
+    slow.is_slow = True
+    for number in (10, 11):
+        wave.stop(number)
+        wave.advance(MAX_PAUSE_SECONDS)
+    wave.add(16)
+    slow.is_slow = False
+    wave.settle()
+    wave.advance(MAX_PAUSE_SECONDS)
+    assert slow.serving == set(range(12, 17))
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_no_caller_keeps_a_stopped_pod_for_longer_than_the_normal_pause(seed):
+    rng, wave = random.Random(seed), Wave()
+    running, stopped_at = list(range(10, 16)), {}
+    for number in range(16, 100):
+        action = rng.choice(["add", "add", "drain", "drain", "stop"])
+        if action == "add" or not running:
+            wave.add(number)
+            running.append(number)
+        elif action == "drain":
+            wave.drain(rng.choice(running))
+        else:
+            stopped = running.pop(rng.randrange(len(running)))
+            wave.stop(stopped)
+            stopped_at[stopped] = wave.scenes[0].now
+        wave.advance(rng.choice([0.0625, 0.125, 0.5]))
+        overdue = {n for n, at in stopped_at.items() if at + MAX_PAUSE_SECONDS <= wave.scenes[0].now}
+        assert all(overdue.isdisjoint(caller.serving) for caller in wave.callers)
