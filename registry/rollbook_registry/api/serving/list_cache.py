@@ -121,22 +121,24 @@ class EncodedListCache[Query]:
         lists, name = self._open_lists(service), (query, convert)
         if name in lists.variants:
             return lists.variants[name]
+
+        def finish(task: asyncio.Task[bytes | None]) -> None:
+            del lists.loading[name]
+            data = None if task.cancelled() or task.exception() else task.result()
+            if data and self._cached.get(key) is lists:
+                self._cache_list(key, query, data, convert)
+
         if name not in lists.loading:
             data = lists.by_query.get(query)
             parts = iter([data]) if data else self._encode_parts(service, query)
             # Take the first part now, so that the list has the version that the callers saw.
-            joining = self._join_list(key, query, convert, lists, chain([next(parts)], parts))
+            joining = self._join_list(key, chain([next(parts)], parts), convert)
             lists.loading[name] = asyncio.create_task(joining)
-            lists.loading[name].add_done_callback(lambda _: lists.loading.pop(name))
+            lists.loading[name].add_done_callback(finish)
         return await asyncio.shield(lists.loading[name])
 
     async def _join_list(
-        self,
-        key: ServiceKey,
-        query: Query,
-        convert: Conversion | None,
-        lists: _CachedLists,
-        parts: Iterator[bytes],
+        self, key: ServiceKey, parts: Iterator[bytes], convert: Conversion | None
     ) -> bytes | None:
         # A service can need dozens of lists at once. Taking turns limits the memory and the time per step.
         async with self._turns.setdefault(key, asyncio.Lock()):
@@ -145,13 +147,7 @@ class EncodedListCache[Query]:
                 joined += part
                 if len(joined) > MAX_CACHED_LARGE_BYTES:
                     return None
-            data = await run_paced(convert(bytes(joined))) if convert else bytes(joined)
-        if convert and self._cached.get(key) is lists:
-            lists.variants[query, convert] = data
-            self._add_size(key, query, data)
-        elif self._cached.get(key) is lists:
-            self._cache_list(key, query, data)
-        return data
+            return await run_paced(convert(bytes(joined))) if convert else bytes(joined)
 
     def encode_large_list(self, key: ServiceKey, query: Query) -> Iterator[bytes]:
         """Yield the list as it is when iteration starts. The service can change between the parts."""
@@ -165,7 +161,7 @@ class EncodedListCache[Query]:
         data = self._open_lists(service).by_query.get(query)
         if data is None:
             data = self.encode_list(key, query)
-            self._cache_list(key, query, data)
+            self._cache_list(key, query, data, None)
         return data
 
     def _open_lists(self, service: Service) -> _CachedLists:
@@ -176,16 +172,15 @@ class EncodedListCache[Query]:
             cached = self._cached[service.key] = _CachedLists(service.version, is_synced, {})
         return cached
 
-    def _cache_list(self, key: ServiceKey, query: Query, data: bytes) -> None:
-        by_query = self._cached[key].by_query
-        if query not in by_query and (len(by_query) < MAX_CACHED_QUERIES or query == self.default_query):
-            by_query[query] = data
-            self._add_size(key, query, data)
-
-    def _add_size(self, key: ServiceKey, query: Query, data: bytes) -> None:
+    def _cache_list(self, key: ServiceKey, query: Query, data: bytes, convert: Conversion | None) -> None:
+        cached = self._cached[key]
+        table, name = (cached.variants, (query, convert)) if convert else (cached.by_query, query)
+        if name in table or (len(table) >= MAX_CACHED_QUERIES and query != self.default_query):
+            return
+        table[name] = data
         size = len(data) + ENTRY_OVERHEAD_BYTES + self._measure_query(query)
         self._cached.move_to_end(key)
-        self._cached[key].size += size
+        cached.size += size
         self.cached_bytes += size
         while self.cached_bytes > self._max_bytes:
             self._evict_service(next(iter(self._cached)))

@@ -40,7 +40,6 @@ from rollbook_registry.discovery.subscriptions.subscribers_and_limits import (
     Topic,
 )
 from rollbook_registry.discovery.subscriptions.version_barriers import VersionBarriers
-from rollbook_registry.naming.model.events import ServiceChanged
 from rollbook_registry.naming.model.services import Service
 
 
@@ -70,7 +69,6 @@ class ListDelivery:
         rounds: PushRounds,
         *,
         get_service: Callable[[ServiceKey], Service | None],
-        wall: Callable[[], float],
         clock: Callable[[], float],
         on_acknowledged: Callable[[float], None],
         on_coalesced: Callable[[int], None],
@@ -81,7 +79,6 @@ class ListDelivery:
         self._barriers = barriers
         self._rounds = rounds
         self._get_service = get_service
-        self._wall = wall
         self._clock = clock
         self._on_acknowledged = on_acknowledged
         self._on_coalesced = on_coalesced
@@ -157,10 +154,6 @@ class ListDelivery:
     @property
     def has_unsent_changes(self) -> bool:
         return bool(self._delivery or self._rounds.has_queued_topics or self._large_lists.has_work)
-
-    def queue_change(self, topic: Topic, change: ServiceChanged) -> None:
-        topic.changed_at = self._wall()
-        self._rounds.add_change(topic, change)
 
     def flush_topic(self, topic: Topic) -> None:
         """Deliver a topic's pending change to all of its subscriptions immediately."""

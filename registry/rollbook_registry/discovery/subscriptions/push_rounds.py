@@ -109,11 +109,8 @@ class PushRounds:
                 topic.round_seconds = topic.pause_ends_at = 0.0
                 return topic, changed_at
             self._paused[topic], topic.pause_ends_at = changed_at, topic.last_push_at + pause
-            extension = (
-                0.0
-                if topic.known_instances is None
-                else pause * (MAX_EXTENDED_SECONDS / MAX_PAUSE_SECONDS - 1)
-            )
+            limit = MAX_PAUSE_SECONDS if topic.known_instances is None else MAX_EXTENDED_SECONDS
+            extension = pause * (limit / MAX_PAUSE_SECONDS - 1)
             self._call_later(remaining + extension, partial(self._end_pause, topic, changed_at))
         return None
 

@@ -108,7 +108,6 @@ class Subscriptions:
             self._barriers,
             self._rounds,
             get_service=get_service,
-            wall=wall,
             clock=clock,
             on_acknowledged=on_acknowledged,
             on_coalesced=on_coalesced,
@@ -235,7 +234,8 @@ class Subscriptions:
                 on_change()
         topic = self._topics.get(key)
         if topic is not None:
-            self._delivery.queue_change(topic, change)
+            topic.changed_at = self._wall()
+            self._rounds.add_change(topic, change)
             self._request_flush()
         if not change.base_version:
             if topic is not None and (service := self._get_service(key)) is not None:

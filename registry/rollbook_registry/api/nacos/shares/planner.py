@@ -153,11 +153,9 @@ class SharePlanner:
 
     def check_plans(self) -> Steps[None]:
         """Check only the plans whose next step is due, or whose service or pods have changed."""
-        catalog, wall = self._registry.catalog, self.wall()
+        catalog, wall, plans = self._registry.catalog, self.wall(), self._plans.items()
         changed = catalog.groups.nacos_pods.placements.take_changes()
-        due = {
-            k for k, p in self._plans.items() if p.next_step_at <= wall or not changed.isdisjoint(p.inputs)
-        }
+        due = {key for key, plan in plans if plan.next_step_at <= wall or not changed.isdisjoint(plan.inputs)}
         keys, self._changed_services = due | self._changed_services, set()
         for key in keys:
             if catalog.durable_records.subscriber_settings(key).balancing.slow_start:
