@@ -8,7 +8,7 @@ With --recovery, the restart is repeated with the whole fleet and with half of i
 also 1 if the CPU time grows faster than the fleet.
 
 With --deployment, the server keeps running while the pods of a service that the whole fleet calls are
-replaced. The exit status is then also 1 if the relay or zones setup misses a target relative to r-nacos.
+replaced. The exit status is then also 1 if a setup misses a target relative to r-nacos.
 
 With --publish, a configuration that the whole fleet listens to changes, and then the fleet reconnects. The
 exit status is 1 if a client does not receive the content, or if the direct setup misses a target.
@@ -165,18 +165,10 @@ def _run_deployments(application: str, pods: int, given: argparse.Namespace) -> 
         lambda run: measure_deployment(run["setup"], application, pods, given),
         given,
     )
-    for setup in ("production", "relay"):
+    for setup, targets in deployment.TARGETS.items():
         if setup in medians and "r-nacos" in medians:
-            is_met = _print_verdicts(
-                setup, deployment.compare_with_targets(medians[setup], medians["r-nacos"])
-            )
-            # Only the relay setup must meet the targets, because r-nacos runs without tokens or an operator.
-            has_passed &= is_met or setup != "relay" or given.quick
-    if "zones" in medians and "r-nacos" in medians:
-        verdicts = deployment.compare_with_targets(
-            medians["zones"], medians["r-nacos"], deployment.ZONE_TARGETS
-        )
-        has_passed &= _print_verdicts("zones", verdicts) or given.quick
+            verdicts = deployment.compare_with_targets(medians[setup], medians["r-nacos"], targets)
+            has_passed &= _print_verdicts(setup, verdicts) or given.quick
     return has_passed
 
 

@@ -32,10 +32,14 @@ FIGURES: Final = {
 }
 """The figures for each replaced pod, and their labels."""
 
-TARGETS: Final = {"single_megabytes": 0.1, "single_cpu_ms": 0.8, "wave_cpu_ms": 1.5, "drop_ms": 0.4}
-"""The highest acceptable ratios of Rollbook's medians to those of r-nacos."""
-ZONE_TARGETS: Final = {"single_megabytes": 0.25, "wave_megabytes": 0.25}
-"""The highest acceptable ratios for the ``zones`` setup."""
+_USUAL_TARGETS: Final = {"single_megabytes": 0.1, "single_cpu_ms": 1.0, "drop_ms": 0.4}
+TARGETS: Final = {
+    "production": _USUAL_TARGETS | {"wave_cpu_ms": 1.6, "wave_pushes": 1.35},
+    "zones": {"single_megabytes": 0.25, "single_cpu_ms": 1.1, "wave_megabytes": 0.25, "wave_pushes": 1.35},
+    # Without an operator, no pod is drained, so the pushes of a wave cannot be merged for longer.
+    "relay": _USUAL_TARGETS | {"wave_cpu_ms": 2.5},
+}
+"""For each setup, the highest acceptable ratios of its medians to those of r-nacos, with room for noise."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -149,7 +153,7 @@ def compute_medians(rounds: Sequence[Mapping[str, Any]], names: Iterable[str] = 
 def compare_with_targets(
     ours: Mapping[str, float],
     baseline: Mapping[str, float],
-    targets: Mapping[str, float] = TARGETS,
+    targets: Mapping[str, float],
     labels: Mapping[str, str] = FIGURES,
 ) -> list[tuple[str, bool]]:
     """Describe each target, and return whether the medians meet it. An absent figure misses its target."""

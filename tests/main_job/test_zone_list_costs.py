@@ -140,3 +140,12 @@ async def test_an_idle_check_visits_no_service(shop):
     shop.check()
     assert shop.lists.shares._plans
     assert not list(shop.lists.shares.check_plans())
+
+
+async def test_a_subscription_during_a_build_does_not_receive_an_outdated_list(shop, prepare):
+    first, _, second, _ = await prepare("ab" * 50, "abab")
+    subscribing = asyncio.create_task(first.subscribe())
+    await asyncio.sleep(0)
+    shop.registry.core.apply(lambda catalog, now: catalog.instance_lists.publish_settings(ORDERS, now))
+    newer, older = decode_list(await second.subscribe()), decode_list(await subscribing)
+    assert newer["lastRefTime"] > older["lastRefTime"]

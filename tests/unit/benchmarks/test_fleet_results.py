@@ -147,7 +147,8 @@ def test_a_figure_has_no_median_if_a_round_could_not_measure_it():
 
 def test_a_target_is_missed_if_its_ratio_is_too_high_or_was_not_measured():
     ours = {"single_megabytes": 10.0, "single_cpu_ms": 81.0, "wave_cpu_ms": 149.0}
-    verdicts = deployment.compare_with_targets(ours, DEPLOYED.figures)
+    targets = {"single_megabytes": 0.1, "single_cpu_ms": 0.8, "wave_cpu_ms": 1.5, "drop_ms": 0.4}
+    verdicts = deployment.compare_with_targets(ours, DEPLOYED.figures, targets)
     assert [is_met for _, is_met in verdicts] == [True, False, True, False]
 
 

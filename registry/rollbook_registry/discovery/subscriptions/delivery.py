@@ -283,8 +283,9 @@ class ListDelivery:
             self._notices.queue_notice(subscriber, subscription.topic.key, Notice.LIST)
             return
         # A private instance may have been registered while the subscription was queued.
-        key, revision = subscription.topic.key, self._frames.format_revision(version)
-        data = subscriber.encode_private_push(key, revision) or data
+        service = self._get_service(subscription.topic.key)
+        if service is not None and service.private:
+            data = subscriber.encode_private_push(service.key, self._frames.format_revision(version)) or data
         if self._prepare_push(subscription, version, data):
             subscriber.send_frame(data)
 

@@ -123,7 +123,7 @@ class GrpcSubscriber(Subscriber):
     push_seconds = 75e-6  # through the relay and TLS
     encoding: GrpcPushEncoder
 
-    __slots__ = ("_connection", "_shares", "clusters")
+    __slots__ = ("_adapted", "_connection", "_shares", "clusters")
 
     def __init__(
         self, connection: NacosConnection, encoding: GrpcPushEncoder, clusters: str, *, max_subscriptions: int
@@ -133,18 +133,19 @@ class GrpcSubscriber(Subscriber):
         self.blocked = connection.stream.is_writing
         self._connection = connection
         self._shares = connection.lists.shares
+        self._adapted: tuple[int, GrpcPushEncoder] | None = None
 
     def send_frame(self, data: bytes) -> None:
         self._connection.stream.send_payload(data)
 
     def find_encoding(self, key: ServiceKey, /) -> GrpcPushEncoder:
         pod, encoding = self._connection.peer.pod, self.encoding
-        if self.subscriptions[key].hides_secrets:
-            encoding = encoding.without_secrets()
-        # This runs for every push, and most services have no plan.
-        if pod is None or self._shares.find_plan(key) is None:
-            return encoding
-        return encoding.adapt_to_pod(key, pod.uid)
+        if pod is not None and (plan := self._shares.find_plan(key)) is not None:
+            # This runs several times for each push. No two plans have the same first version.
+            if self._adapted is None or self._adapted[0] != plan.first_version:
+                self._adapted = plan.first_version, encoding.adapt_to_pod(key, pod.uid)
+            encoding = self._adapted[1]
+        return encoding.without_secrets() if self.subscriptions[key].hides_secrets else encoding
 
     def find_basis(self, key: ServiceKey, /) -> int | None:
         return self.encoding.find_basis(key)

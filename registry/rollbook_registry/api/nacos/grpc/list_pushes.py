@@ -64,15 +64,12 @@ class GrpcPushEncoder:
         self._service_info_cache = service_info_cache
         self.query = query
         self._accepts_gzip = accepts_gzip
-        self._adapted: GrpcPushEncoder | None = None
 
     def adapt_to_pod(self, key: ServiceKey, uid: str) -> GrpcPushEncoder:
         query = self._service_info_cache.adapt_to_pod(key, self.query, uid)
         if query is self.query:
             return self
-        if self._adapted is None or self._adapted.query != query:  # Each push asks several times.
-            self._adapted = GrpcPushEncoder(self._service_info_cache, query, accepts_gzip=self._accepts_gzip)
-        return self._adapted
+        return GrpcPushEncoder(self._service_info_cache, query, accepts_gzip=self._accepts_gzip)
 
     def find_basis(self, key: ServiceKey) -> int | None:
         """Return the first version of the service's plan, if the list depends on nothing but that plan."""

@@ -364,3 +364,15 @@ def test_no_caller_keeps_a_stopped_pod_for_longer_than_the_normal_pause(seed):
         wave.advance(rng.choice([0.0625, 0.125, 0.5]))
         overdue = {n for n, at in stopped_at.items() if at + MAX_PAUSE_SECONDS <= wave.scenes[0].now}
         assert all(overdue.isdisjoint(caller.serving) for caller in wave.callers)
+
+
+@pytest.mark.parametrize(("relay", "rounds"), [("up", 8), ("down", 20)])
+def test_a_wave_of_ten_seconds_needs_fewer_rounds_if_its_drains_wait(relay, rounds):
+    wave = Wave()
+    for number in range(16, 56):
+        wave.add(number)
+        wave.drain(number - 6, relay)
+        if number >= 24:  # Each pod stops two seconds after its drain began.
+            wave.stop(number - 14)
+        wave.advance(0.25)
+    assert len(wave.list_push_times()) == rounds
