@@ -261,11 +261,6 @@ class SharedBodyResponse(web.Response):
 
     _send_headers_immediately = True
 
-    async def write_eof(self, data: bytes = b"") -> None:
-        await super().write_eof(data)
-        # Release the body, because aiohttp keeps the response for as long as the connection stays open.
-        self._body = None
-
 
 class AlreadySentResponse(web.StreamResponse):
     """A placeholder for a response that was already written. It only controls connection keep-alive."""

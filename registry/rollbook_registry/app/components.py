@@ -184,7 +184,6 @@ class RegistryComponents:
             count_refusal=self.api.metrics.count_refusal,
             record_rejection=self.api.metrics.rejections.record_rejection,
             note_overload=self.registry.note_overload,
-            has_too_much_unsent=self.configs.encodings.release_sent,
         )
         self.certificates = (
             ServerCertificateFiles(settings.tls_certificate_file, settings.tls_key_file)

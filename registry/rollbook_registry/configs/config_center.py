@@ -19,12 +19,12 @@ from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import ServiceKey
 from rollbook_common.api.broken_configs import BrokenConfig
 from rollbook_common.program.heap import trim_heap
-from rollbook_common.program.pacing import paced, select_paced
+from rollbook_common.program.pacing import paced, select_paced, wait_for_turn
+from rollbook_common.program.pausable_computations import LARGE_READS_PER_ITERATION
 from rollbook_registry.auth.audit import can_see_authors, present_record
 from rollbook_registry.auth.core.config_access import READ, WRITE, ConfigAccess
 from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.configs.broken_content import BrokenContent
-from rollbook_registry.configs.content_encoder import ContentEncoder
 from rollbook_registry.configs.core.catalog import ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.delivery_status import MAX_LISTED_PROBLEMS, Deliveries
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT, ConfigClient
@@ -44,7 +44,7 @@ from rollbook_registry.configs.core.records import (
     find_unreadable_configs,
 )
 from rollbook_registry.configs.core.search import ConfigFilter
-from rollbook_registry.configs.core.shared_encodings import LARGE_CONTENT_BYTES
+from rollbook_registry.configs.core.shared_encodings import LARGE_CONTENT_BYTES, SharedEncodings
 from rollbook_registry.configs.core.subscriptions import ConfigSubscriptions
 from rollbook_registry.configs.counts_per_namespace import ReadableCounts
 from rollbook_registry.configs.metrics import ConfigCollector, make_rollout_histogram
@@ -145,7 +145,8 @@ class ConfigCenter:
         self.find_client_services: Callable[[list[ConfigListener]], list[list[ServiceKey]]] = (
             lambda listeners: [[] for _ in listeners]
         )
-        self.encodings = ContentEncoder()
+        self.encodings = SharedEncodings()
+        self._large_read_turns = asyncio.Semaphore(LARGE_READS_PER_ITERATION)
         self.key_indexes = KeyIndexCache()
         self.change_listeners: list[Callable[[Sequence[ConfigKey]], None]] = [self.key_indexes.discard]
         self._readable_counts = ReadableCounts(self.catalog, self.access)
@@ -260,7 +261,7 @@ class ConfigCenter:
             and len(config.content) > LARGE_CONTENT_BYTES
             and config.record.md5 != known_md5
         ):
-            await self.encodings.wait_for_turn()
+            await wait_for_turn(self._large_read_turns)
             config = self._find_readable(key, client, identity)  # The version or a role may have changed.
         if not is_current and self._record_service.is_behind:
             raise Problem(

@@ -6,7 +6,7 @@ avoids a timer per request.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from typing import Final
 
 import msgspec
@@ -27,6 +27,7 @@ from rollbook_registry.transport.core.connection_limits import (
     HttpPortKind,
 )
 from rollbook_registry.transport.core.trusted_proxies import TrustedProxies
+from rollbook_registry.transport.core.unsent_responses import UnsentResponses
 from rollbook_registry.transport.long_urls import LINE_LIMITS, UrlBudget
 from rollbook_registry.transport.metrics import TransportMetrics
 from rollbook_registry.transport.protected_mode import ProtectedMode
@@ -65,7 +66,6 @@ class ConnectionMonitor:
         count_refusal: Callable[[str], None],
         record_rejection: Callable[[Problem, str], None],
         note_overload: Callable[[str], None],
-        has_too_much_unsent: Callable[[], bool],
     ) -> None:
         self._metrics = metrics
         self._count_refusal = count_refusal
@@ -117,8 +117,7 @@ class ConnectionMonitor:
         self.plaintext_counts = dict.fromkeys(HttpPortKind, 0)
         self.checks: list[Callable[[float], None]] = []
         """Additional timeout checks, each called periodically with the current time."""
-        self.has_too_much_unsent = has_too_much_unsent
-        """Returns whether unsent responses exceed their limit, so that other clients have to wait."""
+        self.unsent: UnsentResponses[MonitoredConnection] = UnsentResponses(lambda: self.now)
 
     def admit_client(
         self, connection: MonitoredConnection, port_kind: HttpPortKind, address: str
@@ -202,10 +201,10 @@ class ConnectionMonitor:
         now = self._update_now()
         for check in self.checks:
             check(now)
-        timed_out = self.limiter.pop_timed_out_connections(
-            now, has_too_much_unsent=self.has_too_much_unsent()
-        )
-        for connection, reason in timed_out:
+        timed_out = dict(self.limiter.pop_timed_out_connections(now))
+        for connection in self.unsent.choose_evictions(now, self.limiter.is_writing_blocked):
+            timed_out[connection] = ConnectionCloseReason.NOT_READING
+        for connection, reason in timed_out.items():
             self._metrics.connections_closed.labels(reason.value).inc()
             error = None
             if reason is ConnectionCloseReason.SLOW_HEAD:
@@ -255,6 +254,7 @@ class MonitoredConnection(asyncio.Protocol):
 
     def end_connection(self) -> None:
         self.monitor.limiter.remove_connection(self)
+        self.monitor.unsent.remove_connection(self)
         self.monitor.plaintext_counts[self._port_kind] -= self._is_plaintext
         self._is_plaintext = False
 
@@ -269,6 +269,18 @@ class MonitoredConnection(asyncio.Protocol):
             # No transport reports the end of a connection that was never established, yet the protocol must
             # still free its slot and break its reference cycles. A second call has no effect.
             self.connection_lost(None)
+
+    async def wait_for_room(self, ticket: Hashable, size: int) -> None:
+        has_room = asyncio.Event()
+        self.monitor.unsent.wait(self, ticket, size, has_room.set)
+        await has_room.wait()
+
+    def hold_response(self, ticket: Hashable, body: object, size: int) -> None:
+        """Count a large response that is about to be written. The caller must release the ticket."""
+        if self.transport is not None and not self.transport.is_closing():
+            self.monitor.unsent.hold(self, ticket, body, size)
+            # Even one buffered byte keeps the whole body in memory, so pause until the buffer is empty.
+            self.transport.set_write_buffer_limits(0)
 
     def refuse_requests(self, error: Problem) -> None:
         self.refusal_error = error

@@ -26,6 +26,7 @@ from rollbook_registry.transport.connection_monitor import (
     MonitoredConnection,
 )
 from rollbook_registry.transport.core.connection_limits import HttpPortKind
+from rollbook_registry.transport.core.unsent_responses import LARGE_RESPONSE_BYTES
 from rollbook_registry.transport.long_urls import RequestLineReader
 
 log = structlog.get_logger("rollbook.connections")
@@ -129,6 +130,9 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
         self._batch.append(self)
         response = self._try_handle_request(request)
         if response is not None:
+            is_large = type(response) is bytes and len(response) > LARGE_RESPONSE_BYTES
+            if is_large and not self.monitor.unsent.has_room(self, response):
+                return None  # Only reads have large responses here, so aiohttp can repeat the request.
             self._last_response_at = self._loop.time()
             if self._head_expected:
                 self._note_request(is_probe=request.request_line in self.monitor.probe_lines)
@@ -158,7 +162,15 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
             self.unsent_response = response
         else:
             self._commit()
-            transport.write(response)
+            self.write_counted(transport.write, response)
+
+    def write_counted(self, write: Callable[[bytes], None], data: bytes) -> None:
+        """Call ``write``, and count large data until the transport has drained it."""
+        if len(data) > LARGE_RESPONSE_BYTES and not self._writing_paused:
+            self.hold_response(self, data, len(data))
+        write(data)
+        if not self._writing_paused:
+            self.monitor.unsent.release(self, self)
 
     def send_unsent_response(self) -> None:
         self._commit()
@@ -246,6 +258,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
 
     def resume_writing(self) -> None:
         self.monitor.limiter.note_writing_resumed(self)
+        self.monitor.unsent.release(self, self)
         super().resume_writing()
 
     def connection_lost(self, exc: Exception | None) -> None:

@@ -58,6 +58,9 @@ class RelayTransport(asyncio.Transport):
             for start in range(0, len(data), MAX_CHUNK_BYTES)
         )
 
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._socket.set_write_buffer_limits(high, low)
+
     def can_write_eof(self) -> bool:
         return False
 

@@ -142,8 +142,8 @@ class TransportSettings(SettingsGroup):
     write_timeout: float = setting(
         30.0,
         "How long a client can stop reading, once all send buffers are full, before the registry resets its "
-        "connection. Session clients then reconnect and resume. The timeout drops to one second while too "
-        "much configuration content is waiting to be sent.",
+        "connection. Session clients then reconnect and resume. Slow clients are disconnected sooner while "
+        "too many large responses are waiting to be sent.",
         unit="s",
         minimum=0.1,
         maximum=3600.0,

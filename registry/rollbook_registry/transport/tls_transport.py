@@ -239,6 +239,9 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
         if not self.is_closing():
             self._tcp.resume_reading()
 
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        """Do nothing, because the protocol already stays paused for as long as its data is referenced."""
+
     def get_write_buffer_size(self) -> int:
         return self._tcp.get_write_buffer_size() + sum(map(len, self._backlog or ()))
 

@@ -157,6 +157,10 @@ class ServerWebSocket(asyncio.Protocol):
             frames = ((_encode_head(BINARY_OPCODE, len(message)), message) for message in messages)
             self._transport.writelines([part for frame in frames for part in frame])
 
+    def set_write_buffer_limits(self, high: int | None, low: int | None) -> None:
+        if not self._transport.is_closing():
+            self._transport.set_write_buffer_limits(high, low)
+
     def close(self, code: int, reason: str = "") -> None:
         """Send a close frame, and close the connection once the client responds.
 

@@ -6,12 +6,14 @@ module also provides helpers for authenticating a request and reading its body.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Final
+from collections.abc import Callable
+from functools import partial
+from typing import Final, cast
 
 import msgspec
 import structlog
-from aiohttp import web
+from aiohttp import Payload, web
+from aiohttp.typedefs import Handler
 
 from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem, bad_value
 from rollbook.model.limits import MAX_BODY_BYTES
@@ -21,6 +23,8 @@ from rollbook_common.net.browser_origin import check_browser_origin, is_allowed_
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations.api_request import make_large_body_error
 from rollbook_registry.api.declarations.route_types import HttpReply
+from rollbook_registry.api.serving.json_stream import MAX_BUFFERED_BYTES
+from rollbook_registry.auth.audit import get_audited_request
 from rollbook_registry.auth.authenticator import Authenticator
 from rollbook_registry.auth.core import permissions
 from rollbook_registry.auth.core.identity import (
@@ -30,6 +34,7 @@ from rollbook_registry.auth.core.identity import (
     ClientIdentity,
 )
 from rollbook_registry.runtime.availability import Availability
+from rollbook_registry.transport.core.unsent_responses import LARGE_RESPONSE_BYTES
 from rollbook_registry.transport.http_connection import RegistryHttpConnection, get_connection
 from rollbook_registry.transport.relay_handshakes import WEBSOCKET_KEY
 
@@ -119,9 +124,7 @@ def _make_error_response(request: web.Request, problem: Problem) -> web.Response
 
 
 @web.middleware
-async def handle_errors(
-    request: web.Request, handler: Callable[[web.Request], Awaitable[web.StreamResponse]]
-) -> web.StreamResponse:
+async def handle_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Run the common checks, call the handler, and convert any exception to an error response.
 
     Errors are encoded as problem details unless the API has its own encoder. This middleware also notifies
@@ -131,7 +134,7 @@ async def handle_errors(
     try:
         _check_request(request, connection)
         await _check_read_access(request)
-        response = await handler(request)
+        response = await _call_handler(request, handler)
         if connection is not None and connection.refusal_error is not None:
             response.force_close()
         return response  # noqa: TRY300  # an else block would look like another error case
@@ -165,6 +168,38 @@ async def handle_errors(
     finally:
         if connection is not None:
             connection.end_request()
+
+
+async def _call_handler(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Call the handler, and apply the limit of `UnsentResponses` if its response is large."""
+    response = await handler(request)
+    body, size = _measure_body(response)
+    if size <= LARGE_RESPONSE_BYTES or (connection := get_connection(request)) is None:
+        return response
+    # aiohttp handles each request in a task, which ends when the response has been drained.
+    task, unsent = cast("asyncio.Task[object]", asyncio.current_task()), connection.monitor.unsent
+    task.add_done_callback(partial(unsent.release, connection))
+    if request.method not in {"GET", "HEAD"}:
+        # This request cannot be repeated, so it cannot wait. Only the result of a change must be delivered.
+        if not (unsent.has_room(connection, body, margin=size) or get_audited_request().has_effect):
+            raise Problem("limit_reached", "too many large responses are waiting to be sent; try again later")
+    elif not unsent.has_room(connection, body):
+        del response, body
+        await connection.wait_for_room(task, size)
+        if connection.transport is None:
+            raise ConnectionResetError
+        response = await handler(request)
+        body, size = _measure_body(response)
+    connection.hold_response(task, body, size)
+    # aiohttp keeps the response for as long as the connection stays open.
+    task.add_done_callback(lambda _: setattr(response, "body", None))
+    return response
+
+
+def _measure_body(response: web.StreamResponse) -> tuple[object, int]:
+    """Return a response's body and the memory that it takes. A stream keeps only its beginning in memory."""
+    body = response.body if isinstance(response, web.Response) else None
+    return body, MAX_BUFFERED_BYTES if isinstance(body, Payload) else len(body or b"")
 
 
 def _find_undecodable_header(request: web.Request) -> Problem:

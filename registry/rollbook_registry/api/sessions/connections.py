@@ -49,7 +49,8 @@ from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Sub
 from rollbook_registry.incidents.core.pod_health import PodHealthTable
 from rollbook_registry.naming.containers.timer_wheel import TimerWheel
 from rollbook_registry.naming.model.events import PodsEnded
-from rollbook_registry.transport.http_connection import get_connection
+from rollbook_registry.transport.core.unsent_responses import LARGE_RESPONSE_BYTES
+from rollbook_registry.transport.http_connection import RegistryHttpConnection, get_connection
 from rollbook_registry.transport.websocket import (
     BINARY_OPCODE,
     TEXT_OPCODE,
@@ -176,8 +177,11 @@ class SessionServer:
         home = identity.kubernetes_namespace or request.headers.get(protocol.NAMESPACE_HEADER, "")
         namespace = self._context.settings.namespace_rules.default_registry_namespace(home)
         check_namespace(namespace, protocol.NAMESPACE_HEADER)
+        connection = get_connection(request.http)
         upgrade = upgrade_to_websocket(
-            lambda socket: self._add_connection(socket, identity, description, follows_splits=follows_splits),
+            lambda socket: self._add_connection(
+                socket, identity, description, connection, follows_splits=follows_splits
+            ),
             client_ip=request.client_ip,
             subprotocols=protocol.SUBPROTOCOLS,
             max_message=MAX_FRAME_BYTES,
@@ -185,7 +189,6 @@ class SessionServer:
         upgrade.headers[protocol.BOOT_HEADER] = self._context.registry.boot
         upgrade.headers[protocol.NAMESPACE_HEADER] = namespace
         await upgrade.prepare(request.http)
-        connection = get_connection(request.http)
         if connection is not None:
             connection.mark_as_session()
         # The WebSocket stays open after this handler returns.
@@ -196,6 +199,7 @@ class SessionServer:
         socket: ServerWebSocket,
         identity: ClientIdentity,
         description: ClientDescription = UNDESCRIBED,
+        http: RegistryHttpConnection | None = None,
         *,
         follows_splits: bool | None = None,
     ) -> SessionConnection:
@@ -208,7 +212,7 @@ class SessionServer:
             config_services=self._config_services,
             access=self._access,
         )
-        connection.follows_splits = follows_splits
+        connection.http, connection.follows_splits = http, follows_splits
         self.arrivals += 1
         # Only users depend on roles for the permission to register.
         needs_role = self._access is not None and identity.role is Role.USER
@@ -359,6 +363,7 @@ class SessionConnection(SessionTransport):
         "_unsent",
         "_unsent_bytes",
         "follows_splits",
+        "http",
         "idle_since",
         "is_caller",
         "session",
@@ -389,6 +394,7 @@ class SessionConnection(SessionTransport):
         self._opened_at = time.monotonic()
         self._unsent: list[bytes] = []
         self._unsent_bytes = 0
+        self.http: RegistryHttpConnection | None = None
         self.is_caller = identity.role not in {Role.BRIDGE, Role.OPERATOR}
         self.follows_splits: bool | None = None
         self.idle_since = -math.inf
@@ -493,9 +499,24 @@ class SessionConnection(SessionTransport):
 
     def send_frame(self, data: bytes) -> None:
         try:
-            self._socket.write_frame(data)
+            if len(data) > LARGE_RESPONSE_BYTES and self.http is not None:
+                self.http.write_counted(self._socket.write_frame, data)
+            else:
+                self._socket.write_frame(data)
         except Exception as error:  # noqa: BLE001  # one failure must not affect other subscribers
             self.handle_send_error(error)
+
+    def try_send_config(self, frame: bytes) -> bool:
+        if len(frame) > LARGE_RESPONSE_BYTES and (http := self.http) is not None:
+            unsent, loop = http.monitor.unsent, asyncio.get_running_loop()
+            if not (unsent.has_room(http, frame) or unsent.is_holding(http, self)):
+                unsent.wait(http, self, len(frame), lambda: loop.call_soon(self._use_room, http))
+                return False
+        return super().try_send_config(frame)
+
+    def _use_room(self, http: RegistryHttpConnection) -> None:
+        self.session.resume_configs()
+        http.monitor.unsent.release(http, self)
 
     def handle_send_error(self, error: Exception) -> None:
         log.error(
@@ -540,7 +561,7 @@ class SessionConnection(SessionTransport):
         self.blocked = False
         if self._unsent:
             unsent, self._unsent, self._unsent_bytes = self._unsent, [], 0
-            self._socket.write_frame(b"".join(unsent))
+            self.send_frame(b"".join(unsent))
         self._resume_reading()
         self._context.registry.subscriptions.resume_subscriber(self)
         self.session.resume_configs()

@@ -45,7 +45,6 @@ class ConnectionLimits:
             probe.
         request_timeout: How long a client has to start a request, and then again to finish its headers.
         write_timeout: How long a client may leave responses unread.
-        urgent_write_timeout: The shorter write timeout that applies while too many bytes are unsent.
         refused_timeout: How long a rejected client has to send a request.
     """
 
@@ -56,7 +55,6 @@ class ConnectionLimits:
     max_refused: int = 64
     request_timeout: float = 10.0
     write_timeout: float = 30.0
-    urgent_write_timeout: float = 1.0
     refused_timeout: float = 1.0
 
 
@@ -198,17 +196,15 @@ class ConnectionLimiter[ConnectionT: Hashable]:
     def note_writing_resumed(self, connection: ConnectionT) -> None:
         self._not_reading.pop(connection, None)
 
-    def pop_timed_out_connections(
-        self, now: float, *, has_too_much_unsent: bool = False
-    ) -> Iterator[tuple[ConnectionT, ConnectionCloseReason]]:
+    def is_writing_blocked(self, connection: ConnectionT) -> bool:
+        return connection in self._not_reading
+
+    def pop_timed_out_connections(self, now: float) -> Iterator[tuple[ConnectionT, ConnectionCloseReason]]:
         limits = self.limits
-        write_timeout = limits.write_timeout
-        if has_too_much_unsent:
-            write_timeout = min(write_timeout, limits.urgent_write_timeout)
         for waiting, timeout, reason in (
             (self._without_request, limits.request_timeout, ConnectionCloseReason.NO_REQUEST),
             (self._incomplete_heads, limits.request_timeout, ConnectionCloseReason.SLOW_HEAD),
-            (self._not_reading, write_timeout, ConnectionCloseReason.NOT_READING),
+            (self._not_reading, limits.write_timeout, ConnectionCloseReason.NOT_READING),
             (self._refused_clients, limits.refused_timeout, ConnectionCloseReason.REFUSED),
         ):
             while waiting:

@@ -79,8 +79,6 @@ class ClientStream(Protocol):
 
     def terminate_stream(self, reason: str) -> None: ...
 
-    async def wait_until_writable(self) -> None: ...
-
 
 class GrpcPeer(NamedTuple):
     """A client's address and the details that it reported during connection setup.

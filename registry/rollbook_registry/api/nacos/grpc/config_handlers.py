@@ -5,8 +5,6 @@ They correspond to the handlers in ``com.alibaba.nacos.config.server.remote``.
 
 from typing import Final
 
-import msgspec
-
 from rollbook.caches import bounded_cache
 from rollbook.errors import Problem, over_limit
 from rollbook.model.configs import BETA, ConfigKey
@@ -24,7 +22,6 @@ from rollbook_registry.auth.core.config_access import READ, WRITE
 from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.catalog import StoredConfig
-from rollbook_registry.configs.core.shared_encodings import LARGE_CONTENT_BYTES
 
 CANCEL_WATCH: Final = "CANCEL_WATCH"
 
@@ -65,7 +62,6 @@ class ConfigRequestHandlers:
         config = await self._center.read_config(key, client, identity=identity)
         if client == connection.peer.config_client:
             connection.config_listener.note_fetch(key, config.record.md5 if config is not None else "")
-        await connection.stream.wait_until_writable()
         if config is None:
             return messages.ConfigQueryResponse(
                 result_code=messages.RESULT_FAILED,
@@ -73,23 +69,18 @@ class ConfigRequestHandlers:
                 message="config data not exist",
                 success=False,
             )
-        # A response that echoes a request ID cannot be shared. If it is large, it still goes through the
-        # cache, so that it counts toward the limit on unsent bytes.
-        if request.request_id and len(config.content) <= LARGE_CONTENT_BYTES:
+        if request.request_id:  # A response that echoes a request ID cannot be shared.
             return _make_query_response(config)
-        is_shared = not request.request_id and self._center.subscriptions.has_several_listeners(key)
+        is_shared = self._center.subscriptions.has_several_listeners(key)
         compress = (
             is_shared and connection.stream.accepts_gzip and len(config.content) >= MIN_COMPRESSED_BYTES
         )
 
         def encode() -> bytes:
-            response = _make_query_response(config)
-            response.request_id = request.request_id or msgspec.UNSET
-            message = messages.encode_message(response)
+            message = messages.encode_message(_make_query_response(config))
             return finish_steps(compress_message(message)) if compress else message
 
-        form = "grpc", compress, request.request_id or ""
-        return await self._center.encodings.encode_when_room(config, form, encode)
+        return self._center.encodings.encode_once(config, ("grpc", compress), encode)
 
     async def handle_publish(
         self, connection: NacosConnection, identity: ClientIdentity, request: messages.ConfigPublishRequest

@@ -206,7 +206,6 @@ class NamingRequestHandlers:
         if data is None:
             # Encode one large list at a time, so that a client's concurrent queries do not each hold a copy.
             async with connection.large_list_turn:
-                await connection.stream.wait_until_writable()
                 data = await lists.load_large_list(key, query, convert)
                 if data and convert:
                     return data

@@ -225,7 +225,6 @@ def _apply_pod_namespace(body: messages.NacosRequest, pod: RelayedPod | None) ->
 def _echo_request_id(
     response: messages.NacosResponse | bytes, request_id: str
 ) -> messages.NacosResponse | bytes:
-    # A response that the handler has encoded already contains the ID.
-    if not isinstance(response, bytes):
+    if not isinstance(response, bytes):  # Handlers encode only the responses that need no ID.
         response.request_id = request_id
     return response

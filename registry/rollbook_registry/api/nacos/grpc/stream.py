@@ -98,9 +98,6 @@ class NacosStream:
     def accepts_gzip(self) -> bool:
         return self._call.accepts_gzip
 
-    async def wait_until_writable(self) -> None:
-        await self.transport.wait_until_writable()
-
     def send_payload(self, data: bytes) -> None:
         for stream in (self, *self.secondary_streams):
             stream.queue_payload(data)
@@ -123,7 +120,7 @@ class NacosStream:
                 )
 
     def queue_payload(self, data: bytes) -> None:
-        if self.is_secondary and self._call.unsent_messages >= MAX_QUEUED_MESSAGES:
+        if self.is_secondary and len(self._call.unsent) >= MAX_QUEUED_MESSAGES:
             # The primary stream needs no such limit, because its pushes either wait for acknowledgments or
             # are limited by `send_unacknowledged`.
             self.terminate_stream(

@@ -338,17 +338,13 @@ class TaggedConfigs(ConfigListener):
         if config is None:
             transport.send_response(make_config_frame(key, tag, None, with_text=False))
             return
-        encodings = self._services.center.encodings
-        frame = encodings.encode_once(
+        frame = self._services.center.encodings.encode_once(
             config,
             (transport.encoding.subprotocol, tag),
             lambda: transport.encoding.encode_frame(make_config_frame(key, tag, config, with_text=True)),
         )
-        if frame is None:
+        if not transport.try_send_config(frame):
             self._delay(key, _NOT_ANSWERED)
-            encodings.call_when_room(self.send_delayed)
-        else:
-            transport.send_frame(frame)
 
 
 def make_config_frame(

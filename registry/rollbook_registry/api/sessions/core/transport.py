@@ -38,6 +38,11 @@ class SessionTransport(Subscriber):
     def send_response(self, frame: protocol.RegistryFrame) -> None:
         raise NotImplementedError
 
+    def try_send_config(self, frame: bytes) -> bool:
+        """Send a frame, or return false and resume the delayed configurations once there is room for it."""
+        self.send_frame(frame)
+        return True
+
     def record_rejection(self, problem: Problem) -> None:
         """Report an error that is sent to the client, in case a setting caused it."""
 

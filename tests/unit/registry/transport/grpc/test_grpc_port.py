@@ -21,6 +21,7 @@ from tests.support.timeouts import until
 from rollbook_common.grpc.http2 import DEFAULT_WINDOW
 from rollbook_registry.transport.core import incomplete_grpc_messages
 from rollbook_registry.transport.core.incomplete_grpc_messages import IncompleteMessages
+from rollbook_registry.transport.core.unsent_responses import MAX_BYTES_PER_CONNECTION
 from rollbook_registry.transport.grpc import backpressure, connection
 
 pytestmark = pytest.mark.slow
@@ -137,10 +138,13 @@ async def test_parallel_large_reads_and_writes_all_succeed(start, count):
             assert decode_nacos_message(await read)[1]["content"] == large_config(n)["content"]
 
 
+@pytest.mark.parametrize("size", [MIB, 60_000])
 @pytest.mark.parametrize("is_store_slow", [False, True])
-async def test_responses_are_not_built_until_the_client_reads(start, connect, monkeypatch, is_store_slow):
+async def test_responses_are_not_queued_until_the_client_reads(
+    start, connect, monkeypatch, is_store_slow, size
+):
     registry = await start(nacos_grpc=True, grpc_port=0)
-    await registry.exchange("PUT", "/configs/large-0", data=large_config(0)["content"])
+    await registry.exchange("PUT", "/configs/large-0", data="a" * size)
     center, calls = registry.server.configs, 200
     if is_store_slow:
         # All handlers start while there is room, and then resume in the same event loop iteration.
@@ -148,6 +152,7 @@ async def test_responses_are_not_built_until_the_client_reads(start, connect, mo
 
         async def read_slowly(*arguments, **options):
             await all_started.wait()
+            monkeypatch.setattr(center, "read_config", read_config)
             return await read_config(*arguments, **options)
 
         monkeypatch.setattr(center, "read_config", read_slowly)
@@ -159,16 +164,17 @@ async def test_responses_are_not_built_until_the_client_reads(start, connect, mo
         send_call(client, 3 + 2 * n, "/Request/request", query, end=True)
     await raw.say(client.data_to_send())
     (server,) = await until(lambda: registry.server.nacos_grpc._port.connections)
-    await until(lambda: len(server._responses._turns) + len(server._framing._blocked) >= calls)
-    assert server._framing.count_unsent_responses() <= backpressure.MAX_UNSENT_BYTES_PER_CONNECTION + 2 * MIB
+    queues = registry.server.connection_monitor.unsent._waiting
+    await until(lambda: len(queues.get(server, ())) + len(server._framing._blocked) >= calls)
+    assert server._framing.count_unsent_responses() <= MAX_BYTES_PER_CONNECTION + 2 * MIB
 
     # Canceling the calls whose responses are queued makes room for the next ones.
-    waiting = len(server._responses._turns)
+    waiting = len(queues[server])
     for stream_id in list(server._framing._blocked):
         if stream_id != 1:
             client.reset_stream(stream_id)
     await raw.say(client.data_to_send())
-    await until(lambda: len(server._responses._turns) < waiting)
+    await until(lambda: len(queues[server]) < waiting)
 
 
 async def make_round_trip(raw, client):

@@ -16,8 +16,8 @@ from tests.support.timeouts import TIMEOUT
 from rollbook_common.grpc import framing, http2
 from rollbook_common.nacos.payload import Payload, encode_payload
 from rollbook_registry.auth.core.identity import make_user_identity
-from rollbook_registry.transport.core import incomplete_grpc_messages
-from rollbook_registry.transport.grpc import backpressure, connection
+from rollbook_registry.transport.core import incomplete_grpc_messages, unsent_responses
+from rollbook_registry.transport.grpc import connection
 
 pytestmark = pytest.mark.slow
 
@@ -146,11 +146,13 @@ async def test_calls_use_the_stream_limit(registry, open_client, monkeypatch):
 
 async def test_waiting_calls_use_the_memory_limit(registry, open_client, monkeypatch):
     client = await open_client(registry)
-    monkeypatch.setattr(backpressure, "MAX_UNSENT_BYTES_PER_CONNECTION", 1)
+    monkeypatch.setattr(connection, "_MAX_UNCOUNTED_BYTES", 0)
+    monkeypatch.setattr(connection, "LARGE_RESPONSE_BYTES", 0)
+    monkeypatch.setattr(unsent_responses, "MAX_BYTES_PER_CONNECTION", 1)
     monkeypatch.setattr(incomplete_grpc_messages, "MAX_BYTES_PER_ADDRESS", 1)
     await client.stop_reading()
     await client.call(LOOKUP)
-    response = await client.call("HealthCheckRequest")
+    response = await client.call(LOOKUP)
     assert b"memory limit" in dict(response.headers)[b"grpc-message"]
 
 

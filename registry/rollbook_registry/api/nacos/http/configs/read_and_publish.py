@@ -169,9 +169,7 @@ class ConfigHandlers:
             if codec is V1_CONFIGS:
                 return HttpReply(200, config.content, content_type=TEXT, headers=last_headers)
             body = center.encodings.encode_once(config, codec, lambda: _wrap_content(config, codec))
-            return (
-                None if body is None else HttpReply(200, body, content_type=JSON_UTF8, headers=last_headers)
-            )
+            return HttpReply(200, body, content_type=JSON_UTF8, headers=last_headers)
 
         return answer
 
@@ -186,9 +184,7 @@ class ConfigHandlers:
         codec, headers = request.codec, make_text_headers(config)
         if codec is V1_CONFIGS:
             return HttpReply(200, config.content, content_type=TEXT, headers=headers)
-        body = await self._center.encodings.encode_when_room(
-            config, codec, lambda: _wrap_content(config, codec)
-        )
+        body = self._center.encodings.encode_once(config, codec, lambda: _wrap_content(config, codec))
         return HttpReply(200, body, content_type=JSON_UTF8, headers=headers)
 
     async def _read_config(self, request: RequestContext) -> StoredConfig | None:
@@ -201,7 +197,7 @@ class ConfigHandlers:
         if config is None:
             return _V3_NOT_FOUND
         codec = request.codec
-        body = await self._center.encodings.encode_when_room(
+        body = self._center.encodings.encode_once(
             config, "v3", lambda: codec.encode_result(self._describe_v3(config)).body
         )
         return codec.ok._replace(body=body)
