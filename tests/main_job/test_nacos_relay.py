@@ -608,3 +608,35 @@ async def test_a_long_poll_replaces_the_previous_one_even_on_a_new_connection(sc
         await poll
         await scene.as_operator("DELETE", "/configs/app.yaml?namespace=shop")
     assert (await scene.as_operator("GET", "/configs/app.yaml/clients?namespace=shop"))["total"] == 1
+
+
+@pytest.mark.parametrize("uses_grpc", [True, False])
+async def test_a_relayed_response_counts_as_unsent_until_the_sidecar_has_read_it(scene, uses_grpc):
+    await scene.start()
+    content, unsent = "a" * 1_000_000, scene.registry.server.connection_monitor.unsent
+    await scene.publish("shop", content)
+    key, counted = {"dataId": "app.yaml", "group": "DEFAULT_GROUP", "tenant": "shop"}, []
+    client = await scene.connect()
+    monitor = scene.registry.server.connection_monitor
+    note_blocked = monitor.limiter.note_writing_blocked
+
+    def record_blocked(connection, now):
+        counted.append(unsent.total_bytes)
+        note_blocked(connection, now)
+
+    monitor.limiter.note_writing_blocked = record_blocked
+    hold = unsent.hold
+
+    def hold_behind_small_buffer(connection, *arguments):
+        outer = connection.transport._socket._transport
+        outer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 32768)
+        hold(connection, *arguments)
+
+    unsent.hold = hold_behind_small_buffer
+    if uses_grpc:
+        assert (await client.ask("ConfigQueryRequest", **key))[1]["content"] == content
+    else:
+        assert await scene.http("GET", "/nacos/v1/cs/configs", **key) == (200, content)
+    assert counted
+    assert len(content) <= min(counted) <= max(counted) < 1.1 * len(content)
+    await until(lambda: not unsent.total_bytes)

@@ -341,7 +341,9 @@ class RegistryAiohttpConnection(AiohttpConnection):
         super().data_received(data)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        super().connection_lost(exc)
+        # aiohttp would raise the error in a pending write, and its traceback would keep the body in a cycle.
+        del exc
+        super().connection_lost(None)
         if self._line_reader is not None and not self._line_reader.is_serving:
             self._line_reader.release()
 

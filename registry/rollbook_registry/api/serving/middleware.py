@@ -7,7 +7,6 @@ module also provides helpers for authenticating a request and reading its body.
 
 import asyncio
 from collections.abc import Callable
-from functools import partial
 from typing import Final, cast
 
 import msgspec
@@ -178,7 +177,7 @@ async def _call_handler(request: web.Request, handler: Handler) -> web.StreamRes
         return response
     # aiohttp handles each request in a task, which ends when the response has been drained.
     task, unsent = cast("asyncio.Task[object]", asyncio.current_task()), connection.monitor.unsent
-    task.add_done_callback(partial(unsent.release, connection))
+    task.add_done_callback(lambda _: unsent.release(connection, task))
     if request.method not in {"GET", "HEAD"}:
         # This request cannot be repeated, so it cannot wait. Only the result of a change must be delivered.
         if not (unsent.has_room(connection, body, margin=size) or get_audited_request().has_effect):

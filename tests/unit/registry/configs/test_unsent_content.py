@@ -5,6 +5,8 @@ import contextlib
 import gc
 import json
 import socket
+import struct
+import types
 
 import h2.connection
 import pytest
@@ -281,3 +283,19 @@ async def test_an_open_connection_does_not_keep_a_page_that_it_has_read(registry
     await until(lambda: not registry.server.connection_monitor.unsent.total_bytes)
     responses = [each for each in gc.get_objects() if type(each) is web.Response]
     assert not [each for each in responses if isinstance(each.body, bytes) and b"&#34;" * 1000 in each.body]
+
+
+async def test_a_reset_frees_an_unread_page_without_the_garbage_collector(registry, connect):
+    body = b"text=" + b"%22" * 300_000
+    raw = await stall_with(registry, connect, DRAFT % len(body) + body)
+    unsent = await wait_for_stalls(registry, 1)
+    (holds,) = unsent._holds.values()
+    (page,) = [hold.body for hold in holds.values()]
+    gc.disable()
+    try:
+        raw.socket.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        raw.writer.transport.abort()
+        await until(lambda: not unsent.total_bytes)
+        assert not [each for each in gc.get_referrers(page) if isinstance(each, types.FrameType)]
+    finally:
+        gc.enable()

@@ -72,9 +72,8 @@ class ConfigRequestHandlers:
         if request.request_id:  # A response that echoes a request ID cannot be shared.
             return _make_query_response(config)
         is_shared = self._center.subscriptions.has_several_listeners(key)
-        compress = (
-            is_shared and connection.stream.accepts_gzip and len(config.content) >= MIN_COMPRESSED_BYTES
-        )
+        is_long = len(config.content) >= MIN_COMPRESSED_BYTES
+        compress = is_shared and is_long and connection.stream.accepts_gzip
 
         def encode() -> bytes:
             message = messages.encode_message(_make_query_response(config))
