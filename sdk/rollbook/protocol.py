@@ -318,10 +318,10 @@ class PodDetails(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
         created_at: The Unix time at which the pod was created, or was updated in place to its revision.
         ready_at: The Unix time at which the application became ready, or 0 if it is not ready.
         started_at: The Unix time at which the application's running container started.
-        has_probe: Whether readiness depends on a probe or a gate, rather than only on a running container.
         never_ran: Whether the pod is stuck or waiting at a step that no configuration can affect.
         managed_by: The workload's controller, or the last tool other than kubectl that wrote its template.
         can_undo: Whether the operator has seen that only kubectl writes the workload's template.
+        stored_revisions: The revisions that Kubernetes still stores, separated by spaces, if they are known.
     """
 
     namespace: str
@@ -336,10 +336,10 @@ class PodDetails(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defau
     ready_at: float = 0.0
     problem: PodProblem | None = None
     started_at: float = 0.0
-    has_probe: bool = False
     never_ran: bool = False
     managed_by: str = ""
     can_undo: bool = False
+    stored_revisions: str | None = None
 
 
 class PodHealth(

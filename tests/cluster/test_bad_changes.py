@@ -55,6 +55,10 @@ class OnCall:
         print(text)
         return text
 
+    def wait_until_cleared(self):
+        """Wait until a pod has been ready for long enough to clear every change."""
+        self.wait_for(r"^(?!.*\(untested\)).*State: +healthy")
+
     def follow(self, remedy):
         if remedy.startswith("rollbook"):
             self.run(remedy)
@@ -118,7 +122,7 @@ def test_a_bad_setting_and_a_bad_image_of_a_spring_application(cluster, release,
         manifest["spec"]["template"]["spec"]["containers"][0]["command"][:0] = ["sh", "-c", LAUNCHER, "sh"]
         stage.apply(manifest)
         stage.wait_for_rollout(PROVIDER)
-        on_call.wait_for("State: +healthy")
+        on_call.wait_until_cleared()
 
         publish("ten")
         shop("rollout", "restart", WORKLOAD)
@@ -130,7 +134,7 @@ def test_a_bad_setting_and_a_bad_image_of_a_spring_application(cluster, release,
         assert "the main suspect is a change to orders.yaml" in diagnosis
         on_call.follow(list_remedies(described)[0])
         stage.wait_for_rollout(PROVIDER)
-        on_call.wait_for("State: +healthy")
+        on_call.wait_until_cleared()
 
         publish(10, "debug")
         shop("set", "image", WORKLOAD, f"app={BAD_IMAGE}")
@@ -151,6 +155,7 @@ def test_a_recreate_rollout_is_blamed_for_the_outage_that_it_starts(stage, on_ca
     stage.wait_for_rollout("orders")
     stage.caller("caller", "orders")
     stage.wait_for_instances("caller", bool, "an instance", 60)
+    on_call.wait_until_cleared()
 
     on_call.publish("pool: 2")
     manifest["spec"]["template"]["spec"]["containers"][0] |= {
@@ -164,7 +169,7 @@ def test_a_recreate_rollout_is_blamed_for_the_outage_that_it_starts(stage, on_ca
     (remedy,) = list_remedies(described)  # The pod never ran, so the configuration is not a suspect.
     on_call.follow(remedy)
     stage.wait_for_rollout("orders")
-    # The new pod clears the configuration as soon as the operator has reported that it is ready.
+    # The new pod clears the configuration once it has been ready for a minute.
     on_call.wait_for(r"^(?!.*\(untested\)).*State: +healthy.*rolled back to an earlier revision")
 
 
@@ -192,7 +197,7 @@ def test_a_helm_release_is_restored_with_helm_and_gets_no_command(stage, on_call
     on_call.publish("pool: 1")
     upgrade("1", 1)
     stage.wait_for_rollout("stock")
-    on_call.wait_for("State: +healthy")
+    on_call.wait_until_cleared()
 
     def restore(described):
         """Deploy the image that worked, with the tool that the description names."""

@@ -132,7 +132,9 @@ async def exercise_operator(kube, namespace):
         spec = make_pod(kind, nodeName=node, tolerations=[{"operator": "Exists"}])["spec"]
         template = {"metadata": {"labels": {kind: node}, "annotations": ANNOTATIONS}, "spec": spec}
         body = {"selector": {"matchLabels": {kind: node}}, "template": template}
-        await kube.request("POST", path, body={"metadata": {"name": f"w{node}"}, "spec": body})
+        # The operator lists the revisions only of workloads that kubectl manages.
+        workload = {"metadata": {"name": f"w{node}"}, "spec": body}
+        await kube.request("POST", path, params={"fieldManager": "kubectl-create"}, body=workload)
     await asyncio.sleep(1)  # Give the operator time to process the pods.
     for path in workloads.values():
         await kube.request("DELETE", f"{path}/w{node}")

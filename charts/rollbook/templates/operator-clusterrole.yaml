@@ -23,6 +23,10 @@ rules:
   - apiGroups: ["apps"]
     resources: ["deployments", "statefulsets", "daemonsets"]
     verbs: ["get"]
+  # A rollout can be undone only if its earlier revision is still stored.
+  - apiGroups: ["apps"]
+    resources: ["replicasets", "controllerrevisions"]
+    verbs: ["list"]
   # The UID of this namespace identifies the cluster, so that the operator can recognize a registry that serves
   # another cluster.
   - apiGroups: [""]

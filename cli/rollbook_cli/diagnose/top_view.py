@@ -53,7 +53,8 @@ class ServiceRow(NamedTuple):
     instances: int
     changed_at: float
     """Time of the last change, or 0 if the service has not changed since the command started."""
-    offline: int = 0
+    state: str = ""
+    needs_state: bool = False
     down_because: str = ""
 
     @property
@@ -147,7 +148,8 @@ class TopState:
         for each in services:
             key = each.namespace, each.group, each.service
             previous = known.get(key)
-            row = ServiceRow(key, each.healthy, each.instances, 0.0, each.offline)
+            needs_state = bool(each.offline or each.cannot_serve)
+            row = ServiceRow(key, each.healthy, each.instances, 0.0, format_service_state(each), needs_state)
             has_changed = previous is None or row != previous._replace(changed_at=0.0)
             changed_at = now if has_changed else previous.changed_at if previous is not None else 0.0
             self._rows[key] = row if self._totals is None else row._replace(changed_at=changed_at)
@@ -217,14 +219,13 @@ class TopState:
             "Self-preservation is active: removal of overdue instances is delayed" if totals.protects else ""
         )
         lines.append(self.problem or protection or self._describe_selection(len(rows), len(shown)))
-        state = ("STATE",) if self.outages or any(row.offline for row in rows) else ()
+        state = ("STATE",) if self.outages or any(row.needs_state for row in rows) else ()
         table: list[tuple[str, ...]] = [("NAMESPACE", "SERVICE", "HEALTHY", "INSTANCES", "CHANGED", *state)]
         for row in shown:
             namespace, _, service = row.id
             changed = f"{now - row.changed_at:.0f} s ago" if row.changed_at else ""
             cells = (namespace, service, str(row.healthy), str(row.instances), changed)
-            summary = format_service_state(row.healthy, row.instances, row.offline)
-            summary = f"down: {row.down_because}" if row.down_because else summary
+            summary = f"down: {row.down_because}" if row.down_because else row.state
             table.append((*cells, summary) if state else cells)
         table = [tuple(row) for row in add_title_column(table, self.titles)]
         if not has_summary:

@@ -186,7 +186,7 @@ def _format_description(found: dict[str, Any], namespace: str, suspects: str) ->
     instances, outage = found["instances"], found["outage"]
     key = ServiceKey(found["namespace"], found["group"], found["service"])
     count = ServiceCount.from_instances(key, instances)
-    state = format_service_state(count.healthy, count.instances, count.offline)
+    state = format_service_state(count)
     if "private" in found and not instances:
         state = "no shared instances"
     leads = found.get("suspects", Suspects())

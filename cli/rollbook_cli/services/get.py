@@ -14,6 +14,7 @@ import click
 import msgspec
 
 from rollbook.model import ServiceCount, ServiceList
+from rollbook.model.instances import can_serve_calls
 from rollbook.net.http_client import service_url_path
 from rollbook.patterns import WILDCARD, matches_wildcards
 from rollbook_cli.connection.api_client import ApiClient
@@ -214,7 +215,7 @@ def _tabulate_services(
 ) -> Listing:
     rows: dict[object, dict[str, str]] = {}
     places = _make_place_cells(services, output, shows_namespace=all_namespaces)
-    shows_state = shows_state or bool(outages) or any(each.offline for each in services)
+    shows_state = shows_state or bool(outages) or any(e.offline or e.cannot_serve for e in services)
     has_private = any(each.private for each in services)
     for each, place in zip(services, places, strict=True):
         key = get_service_key(each)
@@ -222,7 +223,7 @@ def _tabulate_services(
         if has_private:
             rows[key]["PRIVATE"] = str(each.private)
         if shows_state:
-            state = format_service_state(each.healthy, each.instances, each.offline)
+            state = format_service_state(each)
             rows[key]["STATE"] = "down" if key in outages else state
     return Listing(_add_outages(services, outages), rows, [s.service for s in services], "No services found")
 
@@ -309,7 +310,7 @@ async def _print_instances(
 ) -> None:
     lists = [await api.fetch_json(service_url_path(name), ServiceList, query=query) for name in services]
     api.warn_if_stale()
-    suspects = [each.service for each in lists if not any(i.healthy and i.enabled for i in each.instances)]
+    suspects = [each.service for each in lists if not can_serve_calls(each.instances)]
     outages = await fetch_selected_outages(api) if suspects else {}
 
     def format_text() -> str:
@@ -344,7 +345,7 @@ async def _watch_named(
         if lists and not poll:
             await asyncio.sleep(WATCH_INTERVAL)
         lists[:] = [await api.fetch_json(service_url_path(n), ServiceList, query=query | poll) for n in names]
-        is_up = all(any(i.healthy and i.enabled for i in each.instances) for each in lists)
+        is_up = all(can_serve_calls(each.instances) for each in lists)
         listing = _tabulate_instances(lists, {} if is_up else await fetch_selected_outages(api), output)
         return listing._replace(names=[str(i.key) for each in lists for i in each.instances])
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from rollbook.model import Instance, ServiceList
+from rollbook.model import Instance, ServiceCount, ServiceList
 from rollbook_cli.output.formats import TABLE, WIDE, format_time
 from rollbook_common.api.outages import Outage
 from rollbook_common.program.tables import format_table
@@ -39,14 +39,16 @@ def format_instance_state(instance: Instance) -> str:
     return "healthy (unconfirmed)" if instance.unconfirmed else "healthy"
 
 
-def format_service_state(healthy: int, instances: int, offline: int) -> str:
+def format_service_state(count: ServiceCount) -> str:
     """Summarize a service's instances. As in the console, an offline instance can also be healthy."""
-    if offline:
-        health = format_service_state(healthy, instances, 0)
-        return "offline" if offline == instances else f"{health}, {offline} offline"
-    if 0 < healthy < instances:
-        return f"{healthy} of {instances} healthy"
-    return "healthy" if healthy else "unhealthy" if instances else "no instances"
+    if count.offline == count.instances:
+        return "offline" if count.instances else "no instances"
+    state = "healthy" if count.healthy else "unhealthy"
+    if 0 < count.healthy < count.instances:
+        state = f"{count.healthy} of {count.instances} healthy"
+    if count.offline:
+        state += f", {count.offline} offline"
+    return f"{state}, cannot serve calls" if count.cannot_serve else state
 
 
 def describe_outage(outage: Outage) -> str:

@@ -165,8 +165,8 @@ def _describe_silence(replicas: list[int]) -> str:
 
 async def format_suspects(api: ApiClient, found: Suspects, since: float) -> str:
     """Describe the suspects of a failure that began at ``since``, with their diffs and remedies."""
-    if found.offline_instances:
-        lines = ["No change explains why instances are offline."]
+    if found.is_overridden:
+        lines = ["No change explains why overrides keep its instances from receiving traffic."]
     elif found.awaits_restart:
         lines = ["The rollback has not been tried yet. Wait until a container has run with it for a minute."]
     elif found.main_suspect is None:
@@ -199,7 +199,7 @@ def format_latest_changes(found: Suspects) -> str:
         lines.append(f"{format_time(each.change.at)} UTC  {_describe_change(each.change)}{mark}")
         if found.needs_remedy(each):
             if each.is_untested:
-                lines.append("  No container has started with it and become ready, so the next pod may fail.")
+                lines.append("  No container has stayed ready with it yet, so the next pod may fail.")
             lines += _describe_options(each)
     lines = lines or [f"None found since {format_time(found.recorded_since)} UTC."]
     return "\n".join(map(make_visible, lines))
@@ -216,10 +216,10 @@ def _describe_suspect(suspect: Suspect, since: float) -> list[str]:
     order = "before the failure" if entry.at <= since else "after the failure began"
     lines = [f"{_describe_change(entry)} {distance} {order}{entry.note and f': {entry.note}'}"]
     if suspect.is_untested:
-        lines.append("  Untested: no container has started with it and become ready.")
+        lines.append("  Untested: no container has started with it and stayed ready for a minute.")
     elif suspect.is_cleared and not suspect.is_undone:
         later = "" if suspect.is_current else ", or with a later change,"
-        lines.append(f"  Cleared: a container has started with it{later} and become ready.")
+        lines.append(f"  Cleared: a container has started with it{later} and stayed ready for a minute.")
     if entry.changes_only_metadata:
         lines.append("  Only annotations or labels differ, so the cause may be a ConfigMap or a Secret,")
         lines.append("  which `kubectl rollout undo` does not restore.")
@@ -269,8 +269,9 @@ def _describe_remedy(suspect: Suspect) -> str:
     if suspect.working_revision:
         tool = f"{suspect.managed_by}, which has deployed it" if suspect.managed_by else "your own tools"
         return f"Restore the earlier images and settings of this workload with {tool}."
-    if suspect.managed_by and entry.kind == CONFIG:
-        return f"Restore the content in {suspect.managed_by}, which manages it."
+    if suspect.managed_by and suspect.previous_version:
+        source, version = suspect.managed_by, suspect.previous_version
+        return f"Restore the content of version {version} in {source}, which manages it."
     if suspect.previous_version:
         scope = make_scope_query(entry.config)
         command = format_follow_up(

@@ -18,6 +18,12 @@ POD_PROBLEMS: Final = {
 }
 """The words that follow the name of a pod, for each of its possible problems."""
 
+RECOVERY_TIME: Final = 60.0
+"""Seconds for which a container must stay up to end a failure or to clear a change.
+
+Readiness alone proves neither, because a failing pod is often ready between crashes.
+"""
+
 UNKNOWN_MANAGER: Final = "unknown"
 """The ``managed_by`` of a pod whose workload the operator has not been able to read."""
 

@@ -22,8 +22,8 @@ class Outage(SubscribedService, frozen=True, kw_only=True):
     """A service that is down.
 
     `reason` is `expired`, `disconnected`, `pod_gone`, or `replica_lost` if the service lost its last instance
-    unexpectedly. Otherwise, it is `no_instances`, `unhealthy`, or `disabled`. `because` is the reason in
-    words, `since` is a Unix timestamp, and `instances` contains up to five of the last known instance keys.
+    unexpectedly. Otherwise, it is `no_instances`, `unhealthy`, `disabled`, or `zero_weight`. `because` is the
+    reason in words, `since` is a Unix timestamp, and `instances` lists up to five of the last known keys.
     """
 
     reason: str

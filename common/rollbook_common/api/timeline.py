@@ -149,8 +149,8 @@ class Timeline(msgspec.Struct, kw_only=True):
 class EarlierVersion(msgspec.Struct, frozen=True, kw_only=True):
     """A version of a configuration that was current for `seconds`.
 
-    `has_started` is true if a container of the service is known to have started with it and become ready.
-    `is_broken` is true if it has a syntax error, and `is_undone` if it was rolled back during the failure.
+    `has_started` is true if a container of the service is known to have started with it and stayed ready.
+    `is_broken` is true if it has a syntax error, and `is_undone` if it has been rolled back.
     """
 
     version: int
@@ -174,14 +174,14 @@ class Suspect(msgspec.Struct, kw_only=True):
 
     For a configuration, `previous_version` is the next of the `earlier_versions` to try, or 0 if none is
     left. If `managed_by` names a ConfigMap or a bridge, the content must be restored there. For a rollout,
-    `working_revision` is the hash of the last revision that became ready. It ran `working_images` and was
-    known to work at `worked_at`. `command` restores that revision. If another tool may control the workload,
-    there is no command, and `managed_by` names the tool.
+    `working_revision` is the hash of the last revision that was cleared. It ran `working_images` and was
+    known to work at `worked_at`. `command` restores that revision. There is no command if Kubernetes has
+    deleted the revision, or if another tool, which `managed_by` names, may control the workload.
 
-    `is_cleared` is true if a container of the service has started with the change and become ready, and null
-    if that is unknown. `is_current` is false if another change has followed, and `is_undone` is true if the
-    change was rolled back. `reached_healthy` is true if the change also reached a service that is still
-    healthy. `awaits_restart` is true if only containers that started before the rollback have crashed.
+    `is_cleared` is true if a container of the service has started with the change and stayed ready for a
+    minute, and null if that is unknown. `is_current` is false if another change has followed, and `is_undone`
+    is true if the change was rolled back. `reached_healthy` is true if it also reached a service that is
+    still healthy. `awaits_restart` is true if only containers that started before the rollback have crashed.
     """
 
     change: TimelineEntry
@@ -209,7 +209,8 @@ class Suspects(msgspec.Struct, kw_only=True):
     The list has at most one entry for each configuration and revision, and is empty if the service is not
     failing. `failed_dependencies` lists the services that it calls, directly or indirectly, and that began to
     fail first, starting with the earliest. `latest_changes` is set even if the service is not failing.
-    `offline_instances` lists up to five instances if all that could receive traffic were taken offline.
+    If the service cannot serve calls because of overrides, `offline_instances` and `zero_weight_instances`
+    list up to five of the overridden instances.
     `instance_failed_at` is the last time at which any instance was seen to be failing.
 
     The lists can lack changes from before `recorded_since`, which is usually the last restart, and changes
@@ -223,7 +224,12 @@ class Suspects(msgspec.Struct, kw_only=True):
     failed_dependencies: list[Failure] = []
     latest_changes: list[Suspect] = []
     offline_instances: list[str] = []
+    zero_weight_instances: list[str] = []
     instance_failed_at: float = 0.0
+
+    @property
+    def is_overridden(self) -> bool:
+        return bool(self.offline_instances or self.zero_weight_instances)
 
     @property
     def main_suspect(self) -> Suspect | None:
@@ -234,7 +240,7 @@ class Suspects(msgspec.Struct, kw_only=True):
         leads = (
             s for s in self.suspects if not (s.is_cleared or s.is_undone or s.change.action == RESTARTED)
         )
-        return None if self.offline_instances else next(leads, None)
+        return None if self.is_overridden else next(leads, None)
 
     @property
     def awaits_restart(self) -> bool:
@@ -243,6 +249,8 @@ class Suspects(msgspec.Struct, kw_only=True):
     def needs_remedy(self, latest: Suspect) -> bool:
         """Whether to offer a rollback of one of the `latest_changes`, although the service is not failing."""
         if self.failure or latest.is_undone or latest.change.kind != CONFIG:
+            return False
+        if latest.change.gray == FORMAL and not latest.previous_version:
             return False
         if latest.is_cleared and latest.change.restored_version:
             return False  # The rollback has worked, even if an older container crashed after it.

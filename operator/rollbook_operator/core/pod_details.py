@@ -11,7 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from rollbook.protocol import PodDetails, PodHealth, PodProblem
-from rollbook_common.api.failures import CANNOT_START, CRASHED, NOT_READY
+from rollbook_common.api.failures import CANNOT_START, CRASHED, NOT_READY, RECOVERY_TIME
 from rollbook_common.kubernetes.config_mounts import SIDECAR_CONTAINER
 from rollbook_common.kubernetes.debug_pods import is_debug_copy
 from rollbook_common.kubernetes.mesh_containers import is_mesh_proxy
@@ -43,11 +43,6 @@ unready until the default readiness gate times out, so this value must exceed th
 """
 MAX_UNREADY_TIME: Final = 10.0
 """Seconds for which a pod that has been ready can be unready."""
-RECOVERY_TIME: Final = 60.0
-"""Seconds for which a container must run after a crash before its pod is considered to have recovered.
-
-Readiness alone does not show a recovery, because a failing pod is often ready between crashes.
-"""
 
 _MAX_IMAGES: Final = 8
 _MAX_IMAGE_LENGTH: Final = 300
@@ -103,7 +98,6 @@ def read_pod_details(pod: _Object, default_namespace: str, created_at: float = 0
     started_at = _parse_time(_get_state(main, "running").get("startedAt"))
     if started_at < updated_at:
         is_ready = False  # The container of the previous revision is still running.
-    has_probe = any(each.get("readinessProbe") or each.get("startupProbe") for each in containers)
     return PodDetails(
         namespace=metadata["namespace"],
         name=metadata["name"],
@@ -117,7 +111,6 @@ def read_pod_details(pod: _Object, default_namespace: str, created_at: float = 0
         ready_at=_parse_time(_find_condition(pod, "Ready").get("lastTransitionTime")) if is_ready else 0.0,
         problem=problem,
         started_at=started_at,
-        has_probe=has_probe or bool(spec.get("readinessGates")),
         never_ran=_has_never_run(problem, statuses, by_name.get(SIDECAR_CONTAINER, {})),
     )
 

@@ -34,10 +34,11 @@ _PER_POD_TEXT: Final = re.compile(
 
 
 class Manager(NamedTuple):
-    """The tool that deploys a workload. `PodDetails` explains the fields."""
+    """The tool that deploys a workload, and what it can restore. `PodDetails` explains the fields."""
 
     managed_by: str = ""
     can_undo: bool = False
+    stored_revisions: str | None = None
 
 
 def make_workload_path(namespace: str, workload: str) -> str:

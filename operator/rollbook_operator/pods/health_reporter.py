@@ -22,15 +22,16 @@ log = structlog.get_logger("rollbook.operator")
 
 MAX_CONCURRENT_LOOKUPS: Final = 4
 LOOKUP_INTERVAL: Final = 30.0
+MAX_REVISIONS: Final = 50
 
 
 class HealthReporter:
     """Remembers each pod's latest report.
 
-    Pods do not show whether Helm or another tool deploys them, so this class reads the workload's metadata.
-    It does so only for pods that are starting or failing, and in the background, so that no registration
-    waits for it. When the lookup finishes, the pod's report is sent again. A workload can be paused or
-    taken over without any change to its pods, so the lookup is repeated while it is failing.
+    Pods show neither the tool that deploys them nor the revisions that are stored, so this class reads the
+    workload. It does so only for pods that are starting or failing, and in the background, so that no
+    registration waits for it. The pod's report is then sent again. A workload can be paused or taken over
+    without any change to its pods, so the lookup is repeated while it is failing.
     """
 
     def __init__(self, cluster: ClusterReader, send: Callable[[dict[str, PodHealth | None]], None]) -> None:
@@ -51,7 +52,8 @@ class HealthReporter:
             return health
         # Another tool may have taken over since the pod started, so a new problem repeats the lookup.
         if previous and previous.managed_by != UNKNOWN_MANAGER and (previous.problem or not details.problem):
-            return self._set_manager(uid, Manager(previous.managed_by, previous.can_undo))
+            manager = Manager(previous.managed_by, previous.can_undo, previous.stored_revisions)
+            return self._set_manager(uid, manager)
         if not (path := make_workload_path(details.namespace, details.workload)):
             return health
         if details.problem is not None and not health.terminating:
@@ -89,16 +91,19 @@ class HealthReporter:
     async def _look_up(self, key: tuple[str, str]) -> None:
         try:
             async with self._slots:
-                manager = find_manager(await self._cluster.get_metadata(key[0]))
+                workload = await self._cluster.get_workload(key[0])
+                manager = find_manager(workload["metadata"])
+                revisions = await self._cluster.list_revisions(workload) if manager.can_undo else []
         except retry.API_ERRORS as error:  # The next change to the pod repeats the lookup.
             is_deleted = isinstance(error, KubeError) and error.status == HTTPStatus.NOT_FOUND
             resource = key[0].split("/")[-2]
             if not is_deleted and self._throttle.should_log(resource):
-                detail = "cannot read the workload, so no command to undo its rollout will be suggested"
+                detail = "cannot read the workload or its revisions, so no undo command will be suggested"
                 log.warning("workload_not_read", detail=detail, path=key[0], error=str(error) or repr(error))
             return
         finally:
             _, uids = self._lookups.pop(key)
+        manager = manager._replace(stored_revisions=" ".join(revisions[-MAX_REVISIONS:]))
         self._send({uid: self._set_manager(uid, manager) for uid in uids if uid in self._reports})
 
     def _set_manager(self, uid: str, manager: Manager) -> PodHealth:

@@ -35,9 +35,23 @@ class ClusterReader:
         """Fetch the current state of a pod with a quorum read. Return ``None`` if it does not exist."""
         return await self._kube.find(f"/api/v1/namespaces/{namespace}/pods/{name}")
 
-    async def get_metadata(self, path: str) -> Mapping[str, Any]:
-        metadata: Mapping[str, Any] = (await self._kube.get(path, accept=ACCEPT_METADATA))["metadata"]
-        return metadata
+    async def get_workload(self, path: str) -> Mapping[str, Any]:
+        workload: Mapping[str, Any] = await self._kube.get(path)
+        return workload
+
+    async def list_revisions(self, workload: Mapping[str, Any]) -> list[str]:
+        """Return the hashes of a workload's stored revisions, starting with the least recently changed."""
+        resource = "replicasets" if workload["kind"] == "Deployment" else "controllerrevisions"
+        path = f"/apis/apps/v1/namespaces/{workload['metadata']['namespace']}/{resource}"
+        labels = workload["spec"]["selector"].get("matchLabels") or {}
+        selector = ",".join(f"{name}={value}" for name, value in labels.items())
+        found = {}
+        async for page in self._kube.list_pages(path, metadata_only=True, labelSelector=selector):
+            for metadata in (item["metadata"] for item in page["items"]):
+                owner, _, revision = metadata["name"].rpartition("-")
+                if owner == workload["metadata"]["name"]:
+                    found[revision] = int(metadata["resourceVersion"])
+        return sorted(found, key=found.__getitem__)
 
     async def list_objects(
         self, path: str, *, metadata_only: bool = False, **query: Any

@@ -22,6 +22,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from rollbook.model.identifiers import ServiceKey
+from rollbook.model.instances import can_serve_calls
 from rollbook.phrases import gettext_noop
 from rollbook_common.api.outages import Outage, SubscribedService
 from rollbook_registry.discovery.dubbo_names import list_substitutes
@@ -59,6 +60,9 @@ _EXPLANATIONS: Final = {
     "no_instances": gettext_noop("it has subscribers but no instances"),
     "unhealthy": gettext_noop("it has subscribers but no healthy instance"),
     "disabled": gettext_noop("it has subscribers, but all its healthy instances are offline"),
+    "zero_weight": gettext_noop(
+        "it has subscribers, but all its healthy online instances have a weight of 0"
+    ),
 }
 
 
@@ -101,15 +105,14 @@ class _PeerCounts(NamedTuple):
 
 
 def is_available(service: Service | None) -> bool:
-    """Return whether a service has a healthy, enabled instance, regardless of its protection threshold."""
-    if service is None or not service.healthy:
-        return False
-    return any(instance.healthy and instance.enabled for instance in service.instances.values())
+    return service is not None and service.healthy > 0 and not service.cannot_serve
 
 
 def _find_reason(service: Service | None) -> str:
     if service is None or not service.instances:
         return "no_instances"
+    if any(each.healthy and each.enabled and not each.weight for each in service.instances.values()):
+        return "zero_weight"
     return "disabled" if service.healthy else "unhealthy"
 
 
@@ -235,7 +238,11 @@ class OutageTracker:
                 key = change.service
                 if change.drop and key in self._suspected:
                     self._store_loss(key, self._suspected[key], change.drop)
-                elif key in self._records and any(i.healthy and i.enabled for i in change.put):
+                elif (
+                    key in self._records
+                    and can_serve_calls(change.put)
+                    and is_available(self._services.get(key))
+                ):
                     self._end(key)
         self._suspected.clear()
         self.is_watching = bool(self._records)

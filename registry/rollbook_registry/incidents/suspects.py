@@ -2,7 +2,6 @@
 
 import contextlib
 import math
-import sys
 import time
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -30,6 +29,7 @@ from rollbook_registry.incidents.core.reports import (
 from rollbook_registry.incidents.core.suspect_rules import (
     MAX_SUSPECTS,
     MAX_VERSIONS,
+    NEVER,
     FailureTimes,
     choose_rollouts,
     choose_version,
@@ -47,7 +47,6 @@ lazy from rollbook_registry.replication.replicator import Replication
 MAX_LATEST_CHANGES: Final = 5
 MAX_DEPENDENCIES: Final = 5
 MAX_OFFLINE: Final = 5
-_END_OF_TIME: Final = sys.float_info.max
 
 
 class SuspectFinder:
@@ -96,13 +95,14 @@ class SuspectFinder:
             everywhere = await run_paced(find_failing_services(self._registry, usage.workloads, None))
             cascades = await self._find_cascades(everywhere, usage.workloads)
             found = (await self._find_suspects(viewer, can_read, failing, usage.workloads, cascades))[key]
+        else:
+            self._add_overridden_instances(key, found)
 
         evidence = [each for each in usage.evidence if key in each.services]
         uids = [uid for each in evidence for uid in each.pods]
         used = (await self._ask(UsageQuestion(pods=uids))).pod_configs if uids else []
         failures = self._list_failure_times(key, usage.workloads)
-        times = FailureTimes(_END_OF_TIME, _END_OF_TIME, _find_cleared_at(evidence), math.inf, failures)
-        found.offline_instances = self._list_offline_instances(key)
+        times = FailureTimes(NEVER, NEVER, _find_cleared_at(evidence), math.inf, failures)
         found.instance_failed_at = self._find_last_instance_failure(key)
         changes = [
             *await self._list_configs(viewer, key, times, usage, [config for _, config in used]),
@@ -127,23 +127,23 @@ class SuspectFinder:
         failures = filter(is_failure, self._registry.history.service_events(key))
         return max((time.time() if each.key in unhealthy else each.at for each in failures), default=0.0)
 
-    def _list_offline_instances(self, key: ServiceKey) -> list[str]:
-        """Return the instances that an override keeps offline, if no other instance can receive traffic."""
+    def _add_overridden_instances(self, key: ServiceKey, found: Suspects) -> None:
+        """List the instances that overrides keep from receiving traffic, if no other instance can serve."""
         catalog = self._registry.catalog
         service = catalog.services.get(key)
         if service is None or is_available(service):
-            return []
+            return
         candidates = [each for each in service.instances.values() if each.healthy or not service.healthy]
-        if any(each.enabled for each in candidates):
-            return []
-        offline: list[str] = []
+        if not service.healthy and any(each.enabled and each.weight for each in candidates):
+            return
         for each in candidates[:MAX_OFFLINE]:
             override = explain_with_reasons(
                 catalog, instance_ref(key, each), self._registry.now()
             ).response.override
             if override is not None and override.enabled is False:
-                offline.append(each.key)
-        return offline
+                found.offline_instances.append(each.key)
+            if override is not None and override.weight == 0:
+                found.zero_weight_instances.append(each.key)
 
     async def _ask(self, question: UsageQuestion) -> UsageReport:
         return await self._usage.ask_replicas(self._replication, question)
@@ -184,12 +184,12 @@ class SuspectFinder:
                 suspects += await self._list_configs(viewer, key, times, usage, used)
             found[key] = Suspects(
                 suspects=rank_suspects(suspects, failure.since),
-                offline_instances=self._list_offline_instances(key),
                 recorded_since=usage.recorded_since,
                 silent_replicas=usage.silent_replicas,
                 failure=failure,
                 failed_dependencies=await _list_causes(cascades, service, can_read),
             )
+            self._add_overridden_instances(key, found[key])
         await self._mark_shared(
             [s for e in found.values() for s in e.suspects if s.change.kind == CONFIG], workloads
         )
@@ -289,6 +289,7 @@ def _list_rollouts(
     pods: Sequence[FailingPod] = (),
 ) -> Iterator[Suspect]:
     untested = {(each.namespace, each.workload): each.untested for each in evidence}
+    restorable = {(each.namespace, each.workload): each.restorable for each in evidence}
     rollouts: dict[tuple[str, str], list[WorkloadEvent]] = {}
     for event in reversed(workloads.events):
         key = event.namespace, event.workload
@@ -307,7 +308,7 @@ def _list_rollouts(
                 is_current=event is events[0],
                 is_undone=is_undone,
                 is_cleared=event.revision not in untested[key] if key in untested and not is_undone else None,
-                command=make_undo_command(event, pods) if can_undo else "",
+                command=make_undo_command(event, pods, restorable.get(key)) if can_undo else "",
                 working_revision=event.working_revision if has_worked else "",
                 working_images=event.working_images if has_worked else (),
                 worked_at=event.worked_at,

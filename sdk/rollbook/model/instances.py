@@ -212,6 +212,20 @@ class ServiceList(msgspec.Struct, kw_only=True):
     saved_split: dict[str, float] | msgspec.UnsetType = msgspec.UNSET
 
 
+def can_serve_calls(instances: Collection[Instance]) -> bool:
+    """Return whether a service has a healthy instance that callers can choose.
+
+    Every report on a service's state uses this rule. A traffic split does not affect it, because a split
+    falls back to any subset that can serve. Neither does the protection threshold, which only sends calls to
+    unhealthy instances. A service without any port is not meant to be called, so it does not need one.
+    """
+    needs_port = any(i.port != identifiers.NO_PORT for i in instances)
+    return any(
+        i.healthy and i.enabled and i.weight > 0 and (i.port != identifiers.NO_PORT or not needs_port)
+        for i in instances
+    )
+
+
 class ServiceCount(msgspec.Struct, kw_only=True, omit_defaults=True):
     """A service and its instance counts, as listed by ``GET /services``."""
 
@@ -224,6 +238,8 @@ class ServiceCount(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The number of disabled instances, whether or not they are healthy."""
     private: int = 0
     """The number of private instances, which the other counts exclude."""
+    cannot_serve: bool = False
+    """Whether the service has healthy instances, but all of them are offline or have a weight of 0."""
 
     @classmethod
     def from_instances(cls, key: ServiceKey, instances: Collection[Instance]) -> ServiceCount:
@@ -235,6 +251,7 @@ class ServiceCount(msgspec.Struct, kw_only=True, omit_defaults=True):
             instances=len(instances),
             healthy=sum(i.healthy for i in instances),
             offline=sum(not i.enabled for i in instances),
+            cannot_serve=any(i.healthy for i in instances) and not can_serve_calls(instances),
         )
 
 

@@ -221,10 +221,13 @@ class FakeKube:
             return self._list([p for p in self.pods.values() if wants(p)], request, accept)
         if path.endswith("/configmaps"):
             return self._list(self._select_config_maps(request), request, accept)
-        if path.endswith("/secrets") and "labelSelector" in request.query:
+        if (
+            path.endswith(("/secrets", "/replicasets", "/controllerrevisions"))
+            and "labelSelector" in request.query
+        ):
             wanted = {tuple(term.split("=")) for term in request.query["labelSelector"].split(",")}
-            secrets = (item for name, item in self.objects.items() if name.startswith(f"{path}/"))
-            found = [item for item in secrets if wanted <= item.get("metadata", {}).get("labels", {}).items()]
+            stored = (item for name, item in self.objects.items() if name.startswith(f"{path}/"))
+            found = [item for item in stored if wanted <= item.get("metadata", {}).get("labels", {}).items()]
             return self._list(found, request, accept)
         if path.endswith("/secrets") and request.method == "GET":
             found = self.objects.get(

@@ -189,8 +189,8 @@ class FakeClusterReader:
             raise self.errors.pop(0)
         return copy.deepcopy(self.pods.get((namespace, name)))
 
-    async def get_metadata(self, path):
-        return {}
+    async def get_workload(self, path):
+        return {"metadata": {}}
 
     def cached_zone(self, node):
         return self.zones.get(node) if node else ""

@@ -64,7 +64,11 @@ def build_instance_view(
         overridden_by=overridden_by,
         verdict=_summarize(explanation, overridden_by),
         privacy=translate(explanation.privacy) if explanation.privacy else "",
-        tone="bad" if instance is None or not instance.healthy else "good" if instance.enabled else "warn",
+        tone="bad"
+        if instance is None or not instance.healthy
+        else "good"
+        if instance.enabled and instance.weight
+        else "warn",
         events=group_events(events, MAX_EVENTS),
         events_since=registry.history.find_horizon(of_recent=False),
         removal=next(removals, None),
@@ -76,6 +80,8 @@ def _summarize(explanation: Explanation, overridden_by: str) -> str:
     reasons = format_reasons(explanation)
     if instance is None:
         return gettext("This instance is not discoverable: %(reasons)s.", reasons=reasons)
+    if instance.healthy and instance.enabled and not instance.weight:
+        return gettext("This instance receives no traffic because its weight is 0.")
     if instance.enabled or not instance.healthy:
         if instance.healthy:
             return gettext("This instance is healthy: %(reasons)s.", reasons=reasons)

@@ -36,7 +36,7 @@ class Overview(NamedTuple):
         unhealthy_services: Up to `MAX_LISTED` services with unhealthy instances, worst first.
             Services that are down or failing are in ``troubled`` instead.
         unhealthy_total: The total number of services with unhealthy instances.
-        offline_services: Up to `MAX_LISTED` services whose instances are healthy, but all offline.
+        idle_services: Up to `MAX_LISTED` services that have healthy instances, but cannot serve calls.
         kept_leases: The number of overdue leases that self-preservation has kept from expiring.
     """
 
@@ -50,7 +50,7 @@ class Overview(NamedTuple):
     settled: bool
     unhealthy_services: list[ServiceRow]
     unhealthy_total: int
-    offline_services: list[ServiceRow]
+    idle_services: list[ServiceRow]
     kept_leases: int
     drift: list[DriftingPod]
     rejections: Sequence[Rejection]
@@ -88,16 +88,16 @@ def build_overview(
     index = catalog.services
     readable = index if can_read is any_service else [s for s in index if can_read(s.key)]
     healthy = instances = private = 0
-    partly, offline = [], []
+    partly, idle = [], []
     for service in readable:
         instances += len(service.instances)
         healthy += service.healthy
         private += service.private.count if service.private else 0
-        if service.healthy < len(service.instances) and service.key not in troubled:
+        if service.cannot_serve and service.key not in troubled:
+            idle.append(service)
+        elif service.healthy < len(service.instances) and service.key not in troubled:
             partly.append(service)
-        elif 0 < service.offline == len(service.instances) and service.key not in troubled:
-            offline.append(service)
-    offline.sort(key=lambda s: s.key)
+    idle.sort(key=lambda s: s.key)
     partly.sort(key=lambda s: (s.healthy > 0, s.healthy / len(s.instances), s.key))
     drift = list(
         islice(
@@ -115,7 +115,7 @@ def build_overview(
         down=len(down),
         down_elsewhere=len(everywhere) - len(down),
         failing=sum(not s.healthy for s in partly),
-        offline=len(offline),
+        idle=len(idle),
         unhealthy=instances - healthy,
         kept=kept,
         drift=len(drift),
@@ -136,7 +136,7 @@ def build_overview(
         settled=settled,
         unhealthy_services=[make_service_row(s, catalog.durable_records) for s in partly[:MAX_LISTED]],
         unhealthy_total=len(partly),
-        offline_services=[make_service_row(s, catalog.durable_records) for s in offline[:MAX_LISTED]],
+        idle_services=[make_service_row(s, catalog.durable_records) for s in idle[:MAX_LISTED]],
         kept_leases=kept,
         drift=drift,
         rejections=rejections,
@@ -155,7 +155,7 @@ def _summarize(
     down: int,
     down_elsewhere: int,
     failing: int,
-    offline: int,
+    idle: int,
     unhealthy: int,
     kept: int,
     drift: int,
@@ -211,13 +211,7 @@ def _summarize(
             ),
             "bad",
         ),
-        (
-            offline,
-            gettext(
-                "All instances of %(services)s are offline.", services=format_quantity(offline, "service")
-            ),
-            "warn",
-        ),
+        (idle, gettext("%(services)s cannot serve calls.", services=format_quantity(idle, "service")), "bad"),
         (
             broken_configs,
             ngettext(

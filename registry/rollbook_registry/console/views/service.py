@@ -162,10 +162,11 @@ def build_service_view(
         healthy,
         len(instances),
         missing,
-        shares,
-        known=service is not None or bool(events),
+        cannot_serve=service is not None and service.cannot_serve,
         protected=any(not i.healthy and i.key in shares.of for i in instances),
     )
+    if service is None and not events:
+        verdict, tone = gettext("Service not found."), "warn"
     private = describe_private_instances(registry, key)
     if private.instances and not instances:
         verdict, tone = gettext("This service has no shared instances."), "warn"
@@ -225,16 +226,15 @@ def _summarize(
     healthy: int,
     instances: int,
     missing: list[MissingInstance],
-    shares: RequestShares,
     *,
-    known: bool,
+    cannot_serve: bool,
     protected: bool,
 ) -> tuple[str, str]:
-    if not known:
-        return gettext("Service not found."), "warn"
     if not instances:
         latest = gettext(" Last known instance: %(reason)s.", reason=missing[0].why) if missing else ""
         return gettext("This service has no instances.%(latest)s", latest=latest), "bad"
+    if cannot_serve:
+        return gettext("This service cannot serve calls: no healthy instance receives traffic."), "bad"
     unhealthy = instances - healthy
     if not unhealthy:
         everything = (
@@ -242,18 +242,7 @@ def _summarize(
             if instances == 1
             else gettext("All %(instances)s instances are", instances=format(instances, ","))
         )
-        return (
-            (gettext("%(everything)s healthy.", everything=everything), "good")
-            if shares.of
-            else (
-                gettext(
-                    "%(everything)s healthy, but no traffic is being routed. Instances that are offline or "
-                    "have a weight of 0 receive no requests.",
-                    everything=everything,
-                ),
-                "bad",
-            )
-        )
+        return gettext("%(everything)s healthy.", everything=everything), "good"
     found = ngettext(
         "%(unhealthy)s of %(instances)s instances is unhealthy",
         "%(unhealthy)s of %(instances)s instances are unhealthy",

@@ -21,7 +21,7 @@ KIND_CHOICES: Final = ("", "pods", "clients", "records")
 HEALTH_CHOICES: Final = ("", "healthy", "unhealthy", "down", "empty")
 """Health filters: any state, all healthy, at least one unhealthy, all unhealthy, or no instances.
 
-A service that is down or failing matches both ``unhealthy`` and ``down``, even if it has no instances.
+A service that is down, is failing, or cannot serve calls matches both ``unhealthy`` and ``down``.
 """
 
 _SORT_KEYS: Final[dict[str, Callable[[Service], Any]]] = {
@@ -62,6 +62,7 @@ class ServiceRow(NamedTuple):
     offline: int = 0
     is_down: bool = False
     private: int = 0
+    cannot_serve: bool = False
 
 
 class PageNumbers(NamedTuple):
@@ -104,6 +105,7 @@ def make_service_row(
         service.offline,
         service.key in down,
         service.private.count if service.private else 0,
+        service.cannot_serve,
     )
 
 
@@ -168,6 +170,7 @@ def _has_kind(instance: Instance, kind: str) -> bool:
 
 def _has_health(service: Service, health: str, *, is_down: bool) -> bool:
     instances, healthy = len(service.instances), service.healthy
+    is_down = is_down or service.cannot_serve
     return {
         "healthy": instances > 0 and healthy == instances and not is_down,
         "unhealthy": is_down or healthy < instances,

@@ -59,10 +59,11 @@ class WorkloadEvidence(msgspec.Struct, frozen=True, kw_only=True):
     """What the pods of a workload show about the changes that have reached it.
 
     Attributes:
-        cleared_at: The latest start of a container that then became ready, or 0 if none is known.
+        cleared_at: The latest start of a container that then stayed ready for a minute, or 0 if unknown.
         untested: The revisions that are newer than the last one with such a container.
         never_ran: Whether no failing pod has ever run. If no pod is failing, this applies to all pods.
         pods: The UIDs of a few current pods, and of the pods that failed most recently.
+        restorable: The revisions that kubectl can restore now, or ``None`` if that is unknown.
     """
 
     namespace: str
@@ -73,6 +74,7 @@ class WorkloadEvidence(msgspec.Struct, frozen=True, kw_only=True):
     untested: list[str]
     never_ran: bool
     pods: list[str]
+    restorable: list[str] | None = None
 
 
 class WorkloadEvent(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -1,14 +1,16 @@
 """Finds suspects in the histories of configurations and workloads, and ranks them.
 
-A change is *cleared* once a container of the service has started with it and become ready. Many settings are
-read only at startup, so a change that is known to be *untested* remains a suspect however old it is.
+A change is *cleared* once a container of the service has started with it and stayed ready for a minute. Many
+settings are read only at startup, so a change that is known to be *untested* is a suspect however old it is.
 """
 
 import itertools
 import math
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
+from rollbook_common.api.failures import RECOVERY_TIME
 from rollbook_common.api.timeline import (
     CONFIG,
     RESTARTED,
@@ -25,15 +27,16 @@ MAX_SUSPECTS: Final = 100
 MAX_VERSIONS: Final = 100
 """The number of recent versions to examine for each configuration."""
 MAX_EARLIER_VERSIONS: Final = 5
+NEVER: Final = sys.float_info.max
 
 
 class FailureTimes(NamedTuple):
     """The Unix times that determine which changes can explain a failure.
 
     Attributes:
-        since: The start of the failure.
+        since: The start of the failure, or `NEVER` if the service is not failing.
         latest: The latest time at which a pod failed. A second bad change can prolong a failure.
-        cleared_at: The latest start of a container that then became ready, or 0 if that is unknown.
+        cleared_at: The latest start of a container that then stayed ready for a minute, or 0 if unknown.
         window: The length of the period before the failure in which any change is a suspect.
         failures: The recent times at which an instance or a workload of the service began to fail.
         tried_at: If containers are crashing, the latest start of one that then failed.
@@ -48,6 +51,22 @@ class FailureTimes(NamedTuple):
 
     def covers(self, at: float, *, is_untested: bool) -> bool:
         return at <= self.latest and (is_untested or at >= self.since - self.window)
+
+    def was_failing(self, at: float) -> bool:
+        """Return whether a change was made during this failure, or during one that may not have ended."""
+        # A container that has stayed up between an earlier failure and the change has ended that failure.
+        earliest = max(at - SUSPECT_SECONDS, self.cleared_at if self.cleared_at < at else 0.0)
+        return at > self.since or any(earliest <= each <= at for each in self.failures)
+
+    def has_recovered(self, at: float, *, is_cleared: bool | None) -> bool:
+        """Return whether the service has worked since a rollback, so that a later failure is a new one."""
+        if at >= self.since:
+            return False
+        failed_at = max(self.failures, default=0.0) if self.since == NEVER else self.since
+        if is_cleared or failed_at <= at:
+            return True
+        # Without pods, the only evidence is the time that has passed without a failure.
+        return is_cleared is None and failed_at > at + RECOVERY_TIME
 
 
 class SuspectVersion(NamedTuple):
@@ -76,24 +95,39 @@ def choose_version(
             return None
         return tested is not None and (record.version <= tested.version or record.md5 == tested.md5)
 
+    # Skip each publish that left the content unchanged.
+    edits = [e for e, old in itertools.zip_longest(versions, versions[1:]) if not old or old.md5 != e.md5]
     changes = [
         record
-        for record, previous in itertools.zip_longest(versions, versions[1:])
+        for record in edits
         if reached[0] <= record.changed_at <= reached[1]
         and times.covers(record.changed_at, is_untested=is_cleared(record) is False)
-        # Skip a publish that left the content unchanged, and a first version that has been cleared.
-        and (previous.md5 != record.md5 if previous else not is_cleared(record))
+        # Skip a first version that has been cleared.
+        and not (record is versions[-1] and is_cleared(record))
     ]
     if not changes:
         return None
-    suspect, current = changes[0], versions[0]
-    tried = _list_tried_content(versions, times)
-    if tried and current.changed_at > times.tried_at:
+    suspect, current = changes[0], edits[0]
+    at = current.changed_at
+    # A ConfigMap or a Nacos client rolls back by publishing the earlier content again.
+    is_repeated = not current.is_deleted and any(each.md5 == current.md5 for each in edits[1:])
+    is_rollback = len(edits) > 1 and (is_repeated or bool(current.restored_version))
+    is_repair = is_rollback and times.was_failing(at)
+    if is_repair and at > times.tried_at:
         # The crash of a container that started before a rollback says nothing about the rollback.
-        undone = versions[1]
+        undone = edits[1]
         return SuspectVersion(
             undone, is_cleared(undone), is_undone=True, roll_back_to=0, earlier=[], awaits_restart=True
         )
+    is_undone = is_rollback and suspect.md5 != current.md5
+    if is_rollback and times.has_recovered(at, is_cleared=is_cleared(current)):
+        return SuspectVersion(suspect, is_cleared(suspect), is_undone, roll_back_to=0, earlier=[])
+
+    rolled_back = _list_rolled_back(versions)
+    replaced_tested = is_rollback and tested is not None and edits[1].md5 == tested.md5
+    if replaced_tested and not is_repair and at >= times.since - times.window:
+        # The rollback may have broken a service that worked, so the version that it replaced is the way back.
+        rolled_back.discard(edits[1].md5)
     earlier, seen = [], {suspect.md5, current.md5}
     for successor, record in itertools.pairwise(versions):
         if record.version < suspect.version and not record.is_deleted and record.md5 not in seen:
@@ -104,31 +138,21 @@ def choose_version(
                     seconds=successor.changed_at - record.changed_at,
                     has_started=tested is not None and record.md5 == tested.md5,
                     is_broken=bool(is_broken(record)),
-                    is_undone=record.md5 in tried,
+                    is_undone=record.md5 in rolled_back,
                 )
             )
     target = next((each.version for each in earlier if not each.is_undone and not each.is_broken), 0)
-    is_undone = bool(tried) and suspect.md5 != current.md5
     return SuspectVersion(suspect, is_cleared(suspect), is_undone, target, earlier[:MAX_EARLIER_VERSIONS])
 
 
-def _list_tried_content(versions: Sequence[ConfigRecord], times: FailureTimes) -> set[str]:
-    """Return the hashes of the content that the latest attempts to repair the service have rolled back."""
-    tried = set()
-    for position, (record, replaced) in enumerate(itertools.pairwise(versions), 1):
-        at = record.changed_at
-        if at > times.since:
-            # A ConfigMap is rolled back by publishing its earlier content.
-            is_attempt = find_precedent(record.md5, versions[position:]) is Precedent.SERVED
-            is_attempt = is_attempt or bool(record.restored_version)
-        else:
-            # The service may have recovered briefly after the rollback, so that a new failure has begun.
-            was_failing = any(at - SUSPECT_SECONDS <= each <= at for each in times.failures)
-            is_attempt = was_failing and bool(record.restored_version)
-        if not is_attempt:
-            break
-        tried.add(replaced.md5)
-    return tried
+def _list_rolled_back(versions: Sequence[ConfigRecord]) -> set[str]:
+    """Return the hashes of the content that has been rolled back and has not been published again.
+
+    This depends only on the stored versions, so it is the same on every replica and after a restart.
+    """
+    # A rollback stands in for the version that it restored, if that version has left the history.
+    history = [*versions, *(each for each in versions if 0 < each.restored_version < versions[-1].version)]
+    return {each.md5 for each in versions if find_precedent(each.md5, history) is Precedent.ABANDONED}
 
 
 def choose_rollouts(

@@ -19,11 +19,14 @@ _REVISION_NUMBERS: Final = {
 """For each kind that kubectl can roll back, the resource and the field that store a revision's number."""
 
 
-def make_undo_command(rollout: WorkloadEvent, pods: Sequence[FailingPod]) -> str:
-    """Return an empty string unless a revision has worked and no other tool controls the workload."""
+def make_undo_command(
+    rollout: WorkloadEvent, pods: Sequence[FailingPod], restorable: list[str] | None
+) -> str:
+    """Return an empty string unless a revision has worked and kubectl can restore it."""
     kind, _, name = rollout.workload.partition("/")
     namespace = rollout.namespace
-    if not rollout.can_undo or not rollout.working_revision or kind not in _REVISION_NUMBERS:
+    can_undo = rollout.can_undo if restorable is None else rollout.working_revision in restorable
+    if not can_undo or not rollout.working_revision or kind not in _REVISION_NUMBERS:
         return ""
     resource, field = _REVISION_NUMBERS[kind]
     revision = f"{resource}/{name}-{rollout.working_revision}"

@@ -7,14 +7,14 @@ workload provides the connection, because it remembers the services that its oth
 import dataclasses
 import math
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 
 import msgspec
 
 from rollbook.model.identifiers import DEFAULT_GROUP, ServiceKey
 from rollbook.protocol import PodDetails, PodHealth, PodProblem
-from rollbook_common.api.failures import CRASHED, UNKNOWN_MANAGER, FailingPod
+from rollbook_common.api.failures import CRASHED, RECOVERY_TIME, UNKNOWN_MANAGER, FailingPod
 from rollbook_common.api.timeline import (
     PODS_FAILING,
     RESTART_ANNOTATION,
@@ -42,8 +42,6 @@ _MAX_REVISIONS: Final = 10
 
 _RESOLUTION: Final = 1.0
 """Kubernetes truncates times to seconds. Rounding them up keeps an effect from appearing before its cause."""
-_PROBATION: Final = 60.0
-"""A container without a probe is ready immediately, so it must run this many seconds to prove its start."""
 _MAX_RECREATE_GAP: Final = 30.0
 """Seconds without pods after which a workload is considered to have been scaled to zero."""
 _SETTLING_TIME: Final = 900.0
@@ -69,8 +67,7 @@ class _Workload:
         revisions: The revisions that have not been undone. The last one is current.
         present: The hashes of the revisions that had pods in the previous scan.
         live_at: When the workload was last seen with a pod that was not terminating.
-        starts: For each revision, the latest start of a container that then became ready.
-        on_probation: The ready pods whose start is not in ``starts`` yet, and is forgotten if they crash.
+        starts: For each revision, the latest start of a container that then stayed ready for a minute.
     """
 
     services: tuple[ServiceKey, ...]
@@ -82,27 +79,19 @@ class _Workload:
     scanned_at: float = 0.0
     live_at: float = 0.0
     starts: dict[str, float] = dataclasses.field(default_factory=dict)
-    on_probation: dict[str, PodDetails] = dataclasses.field(default_factory=dict)
     never_ran: bool = False
     failure: FailingWorkload | None = None
 
-    def find_latest_start(self, revision: str | None = None) -> float:
-        starts = (*self.starts.items(), *((e.revision, e.started_at) for e in self.on_probation.values()))
-        return max((at for each, at in starts if revision in {None, each}), default=0.0)
-
-    def count_cleared_revisions(self) -> int:
-        """Return the length of ``revisions`` up to the last one with which a container has become ready."""
-        cleared = {*self.starts, *(each.revision for each in self.on_probation.values())}
-        return max(
-            (n for n, each in enumerate(self.revisions, 1) if each.sample.revision in cleared), default=0
-        )
+    def count_cleared(self, revisions: Sequence[_Revision]) -> int:
+        """Return the length of ``revisions`` up to the last one that a container has cleared."""
+        return max((n for n, e in enumerate(revisions, 1) if e.sample.revision in self.starts), default=0)
 
 
 @dataclasses.dataclass(slots=True)
 class _Event:
     """A raw event. Its services and image IDs become known later, so it is described only when read.
 
-    ``working`` is the last cleared revision.
+    ``earlier`` contains the revisions that a rollout follows. They can still be cleared while it is stuck.
     """
 
     at: float
@@ -111,7 +100,7 @@ class _Event:
     revision: _Revision
     previous: _Revision | None = None
     differences: tuple[str, ...] = ()
-    working: _Revision | None = None
+    earlier: tuple[_Revision, ...] = ()
     seen_at: float = 0.0
 
 
@@ -176,8 +165,8 @@ class WorkloadTracker:
         live = [(pod, details) for pod, details in pods if not pod.terminating]
         workload.pods = tuple(pod.uid for pod, _ in live[:MAX_LISTED_PODS])
         self._update_services(workload, live)
-        healthy = {pod.uid: each for pod, each in live if each.ready_at and not _find_failure(each, now)}
-        _record_starts(workload, {pod.uid for pod, _ in live}, healthy, now)
+        healthy = [each for _, each in live if each.ready_at and not _find_failure(each, now)]
+        _record_starts(workload.starts, healthy, now)
         self._update_revisions(workload, pods, now)
         self._update_failure(workload, live, now, has_healthy=bool(healthy))
         workload.scanned_at = now
@@ -203,7 +192,9 @@ class WorkloadTracker:
         oldest: dict[str, PodDetails] = {}
         for _, details in sorted(pods, key=lambda each: each[1].created_at):
             oldest.setdefault(details.revision, details)
-        live = {details.revision: details for pod, details in pods if not pod.terminating}
+        # Prefer a pod that has a problem, because the operator has read the workload for it more recently.
+        by_problem = sorted(pods, key=lambda each: each[1].problem is not None)
+        live = {details.revision: details for pod, details in by_problem if not pod.terminating}
         # A rollout begins when a revision's first pod appears. The newest pod does not identify the current
         # revision, because the old revision still replaces its pods while a rollout is stuck.
         sample, event = pods[0][1] if pods and not workload.revisions else None, None
@@ -238,6 +229,7 @@ class WorkloadTracker:
                 image_ids=known.image_ids or sample.image_ids,
                 managed_by=manager.managed_by,
                 can_undo=manager.can_undo,
+                stored_revisions=manager.stored_revisions,
             )
 
     def _add_event(self, event: _Event | None, now: float) -> None:
@@ -256,8 +248,8 @@ class WorkloadTracker:
             if new.sample.revision in hashes:
                 event.action = ROLLOUT_UNDONE
                 del revisions[hashes.index(new.sample.revision) :]
-            elif cleared := workload.count_cleared_revisions():
-                event.working = revisions[cleared - 1]
+            else:
+                event.earlier = tuple(revisions)
         elif new.at > self._scanned_at - _MAX_REPORT_DELAY:
             # The workload is new, rather than one that was already running when the operator connected.
             event = _Event(at, ROLLED_OUT, workload, new)
@@ -345,31 +337,32 @@ def _describe_evidence(
         workload=name,
         services=workload.services,
         is_failing=workload.failure is not None,
-        cleared_at=workload.find_latest_start(),
-        untested=hashes[workload.count_cleared_revisions() :],
+        cleared_at=max(workload.starts.values(), default=0.0),
+        untested=hashes[workload.count_cleared(workload.revisions) :],
         never_ran=workload.never_ran,
         pods=[*workload.pods, *workload.failed_pods],
+        restorable=_list_restorable(workload.revisions[-1].sample),
     )
     yield evidence
     # A revision that no longer registers a service proves nothing for it, even if its pods are ready.
     for key, revision in workload.served.items():
         if key.name in names and key not in workload.services:
             later = hashes[hashes.index(revision) + 1 :] if revision in hashes else hashes
-            cleared_at = workload.find_latest_start(revision)
+            cleared_at = workload.starts.get(revision, 0.0)
             yield msgspec.structs.replace(evidence, services=(key,), untested=later, cleared_at=cleared_at)
 
 
-def _record_starts(workload: _Workload, live: set[str], healthy: dict[str, PodDetails], now: float) -> None:
-    proven = [details for uid, details in workload.on_probation.items() if uid not in live]
-    workload.on_probation = {}
-    for uid, details in healthy.items():
-        if details.has_probe or now >= details.started_at + _PROBATION:
-            proven.append(details)
-        else:
-            workload.on_probation[uid] = details
-    starts = workload.starts
-    for details in proven:
-        starts[details.revision] = max(starts.pop(details.revision, 0.0), details.started_at)
+def _list_restorable(sample: PodDetails) -> list[str] | None:
+    if sample.stored_revisions is None:
+        return None
+    return sample.stored_revisions.split() if sample.can_undo else []
+
+
+def _record_starts(starts: dict[str, float], healthy: list[PodDetails], now: float) -> None:
+    for details in healthy:
+        # An application can take a minute to start, pass its probe, and then exit, so count from readiness.
+        if now >= max(details.started_at, details.ready_at) + RECOVERY_TIME:
+            starts[details.revision] = max(starts.pop(details.revision, 0.0), details.started_at)
     for revision in list(starts)[:-_MAX_REVISIONS]:
         del starts[revision]
 
@@ -385,7 +378,7 @@ def _find_failure(details: PodDetails, now: float) -> PodProblem | None:
 
 def _find_trial(details: PodDetails, problem: PodProblem, now: float) -> float:
     """Return the start of the pod's latest container that has crashed or has had time to recover, or 0."""
-    return max(problem.started_at, details.started_at if now >= details.started_at + _PROBATION else 0.0)
+    return max(problem.started_at, details.started_at if now >= details.started_at + RECOVERY_TIME else 0.0)
 
 
 def _describe_pod(pod: PodHealth, details: PodDetails, problem: PodProblem) -> FailingPod:
@@ -408,7 +401,9 @@ def _describe_event(event: _Event) -> WorkloadEvent:
     differences = [each for each in event.differences if each not in {RESTART_ANNOTATION, "image"}]
     if has_new_image and new.images == old.images:
         differences.append("image digest")
-    workload, working = event.workload, event.working and event.working.sample
+    workload = event.workload
+    cleared = workload.count_cleared(event.earlier)
+    working = event.earlier[cleared - 1].sample if cleared else None
     served = _sort_services({*workload.services, *workload.served})
     return WorkloadEvent(
         at=event.at,
@@ -422,7 +417,7 @@ def _describe_event(event: _Event) -> WorkloadEvent:
         previous_images=tuple(image for image in old.images if image not in new.images),
         differences=tuple(differences),
         working_images=working.images if working else (),
-        worked_at=workload.find_latest_start(working.revision) if working else 0.0,
+        worked_at=workload.starts[working.revision] if working else 0.0,
         managed_by=workload.revisions[-1].sample.managed_by,
         can_undo=workload.revisions[-1].sample.can_undo,
         tool="kubectl" if new.can_undo else "" if new.managed_by == UNKNOWN_MANAGER else new.managed_by,

@@ -17,6 +17,7 @@ import xxhash
 from rollbook.model import Instance
 from rollbook.model.digest import compute_instance_digest, compute_list_digest
 from rollbook.model.identifiers import DEFAULT_GROUP, InstanceKey, ServiceKey, fold_service_key
+from rollbook.model.instances import can_serve_calls
 from rollbook_common.api.bridge_report import ORIGIN_KEY
 from rollbook_common.nacos_client.copy_marks import has_leftover_edit
 from rollbook_registry.naming.model.metadata_size import metadata_size
@@ -108,6 +109,11 @@ class Service(msgspec.Struct, gc=False, eq=False):
     @property
     def is_large(self) -> bool:
         return len(self.instances) > LARGE_SERVICE_INSTANCES
+
+    @property
+    def cannot_serve(self) -> bool:
+        """Whether the service has healthy instances, but callers can choose none of them."""
+        return self.healthy > 0 and not can_serve_calls(self.instances.values())
 
     @property
     def digest(self) -> int:

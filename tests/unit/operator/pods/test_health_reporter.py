@@ -2,6 +2,7 @@
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from structlog.testing import capture_logs
@@ -12,6 +13,7 @@ from rollbook_common.kubernetes.kubernetes_api import KubeError
 from rollbook_operator.core.pod_workloads import find_manager
 from rollbook_operator.pods import health_reporter
 from rollbook_operator.pods.health_reporter import HealthReporter
+from rollbook_operator.pods.pod_and_node_reader import ClusterReader
 
 
 def make_metadata(*writers):
@@ -32,6 +34,13 @@ def make_metadata(*writers):
         "fieldsV1": {"f:spec": {"f:replicas": {}}},
     }
     return {"namespace": "shop", "managedFields": [scaler, *fields]}
+
+
+def make_cluster(get_metadata):
+    async def get_workload(path):
+        return {"metadata": await get_metadata(path)}
+
+    return SimpleNamespace(get_workload=get_workload, list_revisions=AsyncMock(return_value=[]))
 
 
 def add_writer(name, fields):
@@ -65,7 +74,7 @@ def add_writer(name, fields):
     ],
 )
 def test_the_manager_of_a_workload(metadata, expected):
-    assert find_manager(metadata) == expected
+    assert find_manager(metadata)[:2] == expected
 
 
 @pytest.mark.parametrize("is_permitted", [True, False])
@@ -78,7 +87,7 @@ async def test_the_starting_pods_of_a_revision_share_a_lookup_that_delays_no_rep
             raise KubeError(403, "Forbidden", "no")
         return make_metadata(("helm", "Apply"))
 
-    reporter = HealthReporter(SimpleNamespace(get_metadata=get_metadata), sent.update)
+    reporter = HealthReporter(make_cluster(get_metadata), sent.update)
     pods = [make_pod("orders", "bbb", state="starting", number=n) for n in range(3)]
     for pod in (make_pod("orders"), *pods):
         assert reporter.describe_pod(pod, "prod").details.managed_by == "unknown"
@@ -100,7 +109,7 @@ async def test_a_missing_permission_is_logged_once_and_a_deleted_workload_is_not
     async def get_metadata(_):
         raise KubeError(status, "Failure", "no")
 
-    reporter = HealthReporter(SimpleNamespace(get_metadata=get_metadata), dict)
+    reporter = HealthReporter(make_cluster(get_metadata), dict)
     with capture_logs() as logs:
         for name in ("orders", "mail"):
             reporter.describe_pod(make_pod(name, state="starting"), "prod")
@@ -116,7 +125,7 @@ async def test_only_a_failing_workload_is_looked_up_again(monkeypatch):
         paths.append(path.rpartition("/")[2])
         return metadata
 
-    reporter = HealthReporter(SimpleNamespace(get_metadata=get_metadata), sent.update)
+    reporter = HealthReporter(make_cluster(get_metadata), sent.update)
     reporter.describe_pod(make_pod("mail", state="starting"), "prod")
     uid = reporter.describe_pod(make_pod("orders", state="crashing"), "prod").uid
     await until(lambda: uid in sent and sent[uid].details.can_undo)
@@ -124,3 +133,43 @@ async def test_only_a_failing_workload_is_looked_up_again(monkeypatch):
     await until(lambda: not sent[uid].details.can_undo)
     reporter.cancel_lookups()
     assert (sent[uid].details.managed_by, paths.count("mail")) == ("argocd-controller", 1)
+
+
+@pytest.mark.parametrize(
+    ("kind", "resource"),
+    [
+        ("Deployment", "replicasets"),
+        ("StatefulSet", "controllerrevisions"),
+        ("DaemonSet", "controllerrevisions"),
+    ],
+)
+async def test_the_stored_revisions_are_reported_until_they_are_deleted(
+    kube_server, kube, monkeypatch, kind, resource
+):
+    monkeypatch.setattr(health_reporter, "LOOKUP_INTERVAL", 0.01)
+    monkeypatch.setattr(health_reporter, "MAX_REVISIONS", 2)
+    apps, labels, sent = "/apis/apps/v1/namespaces/shop", {"app": "orders", "tier": "web"}, {}
+    kube_server.objects[f"{apps}/{kind.lower()}s/orders"] = {
+        "kind": kind,
+        "metadata": make_metadata(("kubectl-create", "Update")) | {"name": "orders"},
+        "spec": {"selector": {"matchLabels": labels}},
+    }
+    for name, version in {
+        "orders-aaa": 10,
+        "orders-bbb": 11,
+        "orders-canary-ccc": 12,
+        "orders-old": 9,
+    }.items():
+        metadata = {"name": name, "labels": labels, "resourceVersion": str(version)}
+        kube_server.objects[f"{apps}/{resource}/{name}"] = {"metadata": metadata}
+    pod = make_pod("orders", "bbb", state="crashing", stateful=kind != "Deployment")
+    if kind == "DaemonSet":
+        pod["metadata"]["ownerReferences"][0]["kind"] = kind
+    reporter = HealthReporter(ClusterReader(kube), sent.update)
+    uid = reporter.describe_pod(pod, "prod").uid
+    await until(lambda: uid in sent)
+    assert reporter.describe_pod(pod, "prod").details.stored_revisions == "aaa bbb"
+    for name in ("orders-aaa", "orders-old"):
+        del kube_server.objects[f"{apps}/{resource}/{name}"]
+    await until(lambda: sent[uid].details.stored_revisions == "bbb")
+    reporter.cancel_lookups()

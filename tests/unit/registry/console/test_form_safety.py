@@ -232,7 +232,7 @@ async def test_an_instance_that_registered_as_disabled_is_not_reported_as_online
 async def test_the_overview_reports_a_service_whose_instances_are_all_offline(registry, ann):
     await register(registry, "orders", enabled=False)
     page = await ann.open("/console")
-    assert "All instances of 1 service are offline." in page
+    assert "1 service cannot serve calls." in page
     assert SERVICE in page.partition("Needs attention")[2].partition("</section>")[0]
 
 

@@ -151,7 +151,8 @@ async def test_a_pod_that_ends_without_being_drained_is_an_outage(registry):
 
 
 @pytest.mark.parametrize(
-    ("fields", "reason"), [({"alive": False}, "unhealthy"), ({"enabled": False}, "disabled")]
+    ("fields", "reason"),
+    [({"alive": False}, "unhealthy"), ({"enabled": False}, "disabled"), ({"weight": 0}, "zero_weight")],
 )
 @pytest.mark.parametrize("ephemeral", [True, False])
 async def test_instances_that_cannot_receive_traffic_do_not_count(registry, fields, reason, ephemeral):

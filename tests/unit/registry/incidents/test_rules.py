@@ -153,13 +153,53 @@ async def test_only_the_start_of_a_container_clears_a_change(scene, has_restarte
     assert summarize((await explain(scene.registry)).suspects) == [(ROLLOUT, False), (CONFIG, has_restarted)]
 
 
-async def test_a_pod_without_a_probe_clears_nothing_if_it_crashes_right_away(scene):
-    await scene.publish("pool: 2", age=30)
-    for state in ("ready", "crashing"):
-        pod = make_pod("orders", "bbb", image="app:2", state=state, age=3)
-        del pod["spec"]["containers"][0]["readinessProbe"]
-        await scene.report(pod)
-    assert summarize((await explain(scene.registry)).suspects) == [(ROLLOUT, False), (CONFIG, False)]
+@pytest.mark.parametrize("age", [3, 90], ids=["fast-start", "slow-start"])
+@pytest.mark.parametrize("is_replaced", [False, True])
+async def test_a_pod_that_passes_its_probe_and_then_exits_clears_nothing(scene, age, is_replaced):
+    await scene.publish("pool: 2", age=120)
+    pod = make_pod("orders", "bbb", image="app:2", age=age)
+    for condition in pod["status"]["conditions"]:
+        condition["lastTransitionTime"] = format_age(1)
+    uid = await scene.report(pod)
+    untested = [(ROLLOUT, False), (CONFIG, False)]
+    assert summarize((await explain(scene.registry)).latest_changes) == untested
+    await scene.run("bbb", image="app:2", state="crashing", age=age, number=is_replaced)
+    if is_replaced:
+        await scene.pods.delete_pod(uid)
+    found = await explain(scene.registry)
+    assert summarize(found.suspects) == untested
+    assert "replicaset/orders-aaa" in found.main_suspect.command
+
+
+async def test_a_revision_that_is_cleared_during_the_next_rollout_becomes_its_undo_target(scene):
+    await scene.run("bbb", image="app:2", age=30)
+    await scene.run("ccc", image="app:3", state="crashing")
+    assert "replicaset/orders-aaa" in (await explain(scene.registry)).main_suspect.command
+    await scene.pods.run_pod("orders", "bbb", image="app:2", age=90)  # A minute has passed.
+    assert "replicaset/orders-bbb" in (await explain(scene.registry)).main_suspect.command
+
+
+@pytest.mark.parametrize(
+    ("stored", "can_undo", "is_offered"),
+    [
+        ("aaa bbb", True, True),
+        ("bbb", True, False),
+        ("bbb zzz", True, False),
+        ("", False, False),
+        (None, True, True),
+    ],
+    ids=["stored", "no-history", "deleted", "paused", "older-operator"],
+)
+async def test_an_undo_is_offered_only_if_kubernetes_can_perform_it(scene, stored, can_undo, is_offered):
+    crashing, ready = (
+        make_pod("orders", "bbb", number=n, state=s) for n, s in enumerate(["crashing", "ready"])
+    )
+    await scene.report(crashing, can_undo=can_undo, stored_revisions=stored)
+    # This pod's report dates from the start of the rollout.
+    await scene.report(ready, can_undo=True, stored_revisions="aaa bbb")
+    for text in (await scene.describe(), await scene.open("/console")):
+        assert ("--to-revision" in text) == is_offered
+        assert ("with your own tools" in text) != is_offered
 
 
 async def test_an_undone_rollout_comes_last(scene):
@@ -199,7 +239,7 @@ async def test_a_recreate_rollout_precedes_its_outage(scene):
 
 
 async def test_a_configuration_stays_untested_after_the_rollout_is_undone(scene):
-    await scene.publish("pool: 2")
+    await scene.publish("pool: 2", age=100)
     failed = await scene.run("bbb", image="app:2", state="crashing")
     for text in (await scene.describe(), await scene.open(), await scene.open("/console")):
         assert "cannot tell" in text
@@ -210,7 +250,7 @@ async def test_a_configuration_stays_untested_after_the_rollout_is_undone(scene)
     assert (CONFIG, False) in summarize(found.latest_changes)
     assert "config rollback orders.yml 1" in await scene.describe()
     assert "orders.yml/history/1" in await scene.open()
-    await scene.run(age=LATER, number=1)
+    await scene.run(age=70, number=1)
     assert (CONFIG, True) in summarize((await explain(scene.registry)).latest_changes)
 
 

@@ -72,6 +72,8 @@ async def _fetch_leads(api: ApiClient, failure: Failure) -> str:
         text += f"; pod {pod.namespace}/{pod.name} {POD_PROBLEMS.get(pod.problem, pod.problem)}"
     if found.offline_instances:
         return f"{text}; to send traffic to its offline instances, run `rollbook online`"
+    if found.zero_weight_instances:
+        return f"{text}; to send traffic to its instances, change the overrides that set their weight to 0"
     for root in found.failed_dependencies[:1]:
         return f"{text}; it depends on {root.key}, which began to fail first"
     if found.is_ambiguous:

@@ -218,6 +218,7 @@ class InstancesApi:
                 instances=len(s.instances),
                 healthy=s.healthy,
                 offline=s.offline,
+                cannot_serve=s.cannot_serve,
                 private=s.private.count if s.private else 0,
             )
             for s in services[(page - 1) * size : page * size]
