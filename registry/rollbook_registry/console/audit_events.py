@@ -16,6 +16,7 @@ _CONFIG: Final = "configs/{namespace}/{group}/{dataId}"
 
 FORM_ACTIONS: Final = {
     "register": "instance.register",
+    f"{_INSTANCE}/edit": "instance.register",
     f"{_INSTANCE}/offline": "instance.offline",
     f"{_INSTANCE}/online": "instance.online",
     f"{_INSTANCE}/offline/all": "instance.offline",

@@ -188,6 +188,14 @@ FORMS = [
         NO_FIELDS,
     ),
     Form(
+        f"{INSTANCE}/edit",
+        [{"Weight": "3"}, "Save"],
+        {"instance orders": {"entry.weight": 3}},
+        {"changed": register("orders", weight=7), "deleted": ("DELETE", ORDERS)},
+        {"Weight": "1,000"},
+        compatible=register("orders", metadata=METADATA, enabled=False),
+    ),
+    Form(
         "/console/register",
         [{"Service": "db", "Address": "127.0.0.1", "Port": "1", "Health check": "none"}, "Register"],
         {"instance db": {"entry.port": 1, "check.type": "none"}},

@@ -46,6 +46,15 @@ class Abilities:
     def remove(self, viewer: ClientIdentity, service: ServiceKey, instance: Instance) -> bool:
         return not find_refusal(lambda: self.check_remove(viewer, service, instance))
 
+    def edit(self, viewer: ClientIdentity, service: ServiceKey, instance_key: str) -> bool:
+        ref = make_ref(service, instance_key)
+        is_persistent = ref in self._records.persistent_instances
+        return is_persistent and not find_refusal(lambda: self.check_edit(viewer, ref))
+
+    def check_edit(self, viewer: ClientIdentity, ref: EntryRef) -> None:
+        self.check_register(viewer, ref.service_key)
+        permissions.check_can_change_record(viewer, self._records.persistent_instances.get(ref))
+
     def check_register(self, viewer: ClientIdentity, service: ServiceKey | None = None) -> None:
         """Check for permission to register in a service or, if none is given, in at least one service."""
         action = gettext_noop("register a persistent instance")

@@ -1,4 +1,4 @@
-"""Instance actions: take offline, bring online, override, remove, and register a persistent instance."""
+"""Instance actions: take offline, bring online, override, remove, register, and edit."""
 
 from functools import partial
 from typing import Any
@@ -10,7 +10,7 @@ from rollbook.model.identifiers import (
     ServiceKey,
     format_url_host,
 )
-from rollbook.model.records import RESOURCE_METADATA_KEY
+from rollbook.model.records import RESOURCE_METADATA_KEY, Check
 from rollbook.phrases import Phrase, gettext_noop
 from rollbook_common.program.pacing import run_paced
 from rollbook_registry.auth.core.identity import ClientIdentity
@@ -55,6 +55,22 @@ def _make_reason_field(reason: str = "") -> FormField:
     )
 
 
+def _make_editable_fields(
+    weight: float | None, metadata: dict[str, str], check: Check | None
+) -> tuple[FormField, ...]:
+    value = format_number_field(weight)
+    return (
+        FormField(name="weight", label=gettext("Weight"), kind="number", value=value, placeholder="1"),
+        make_metadata_field(metadata),
+        *make_check_fields(check),
+    )
+
+
+def _read_editable(values: FormValues, check: Check | None) -> dict[str, Any]:
+    weight, metadata = values.get_number("weight"), values.get_pairs("metadata")
+    return drop_empty({"weight": weight, "metadata": metadata, "check": read_check(values, check)})
+
+
 class InstanceActions:
     def __init__(self, registry: Registry, access: ServiceAccess) -> None:
         self._access = access
@@ -75,6 +91,7 @@ class InstanceActions:
             *actions.make_pages(f"{INSTANCE_PATH}/override", self.open_override),
             *actions.make_pages(f"{INSTANCE_PATH}/override/delete", self.open_override_deletion),
             *actions.make_pages(f"{INSTANCE_PATH}/remove", self.open_removal),
+            *actions.make_pages(f"{INSTANCE_PATH}/edit", self.open_edit),
             *actions.make_pages("/console/register", self.open_registration),
         ]
 
@@ -372,9 +389,7 @@ class InstanceActions:
                 "ip": values.get_text("ip"),
                 "port": values.get_integer("port"),
                 "cluster": values.get_text("cluster"),
-                "weight": values.get_number("weight"),
-                "metadata": values.get_pairs("metadata"),
-                "check": read_check(values),
+                **_read_editable(values, None),
             }
             return make_service_call(
                 "register", service, {**drop_empty(body), "ephemeral": False}
@@ -401,15 +416,47 @@ class InstanceActions:
                     name="port", label=gettext("Port"), kind="number", required=True, placeholder="5432"
                 ),
                 FormField(name="cluster", label=gettext("Instance cluster"), placeholder=DEFAULT_CLUSTER),
-                FormField(name="weight", label=gettext("Weight"), kind="number", placeholder="1"),
-                make_metadata_field({}),
-                *make_check_fields(None),
+                *_make_editable_fields(None, {}, None),
             ),
             make_call=make_call,
             check_permission=self._can.check_register,
             check_new=check_new,
             result=gettext("Instance registered. The first health check may take a few seconds."),
             back=lambda values: make_service_url(read_service_fields(values)),
+        )
+
+    async def open_edit(self, request: PageRequest) -> Action:
+        service, ref = read_instance(request)
+        # The ETag of a redacted record does not match, so saving the form cannot drop hidden metadata.
+        record = self._access.redact(request.viewer, service, self._records.persistent_instances.get(ref))
+        if record is None:
+            detail = Phrase(
+                "%(key)s is not a persistent instance of %(service)s", key=ref.key, service=ref.service
+            )
+            raise Problem("unknown_instance", detail)
+        entry = record.entry
+
+        def make_call(values: FormValues) -> ApiCall:
+            # Only a replacement can remove a health check, so carry over the fields that are not in the form.
+            kept = ("ip", "port", "cluster", "enabled", "alive", "instance_id", "ephemeral")
+            body = {name: getattr(entry, name) for name in kept} | _read_editable(values, record.check)
+            return make_service_call("register", service, body).if_unchanged(record)
+
+        effect = gettext("Clients of %(service)s are notified immediately.", service=service.name)
+        if self._registry.catalog.find_override(ref) is not None:
+            effect += gettext(" This instance also has an override, whose values take precedence.")
+        if RESOURCE_METADATA_KEY in entry.metadata:
+            effect += gettext(" A custom resource manages it, so the operator will undo your change.")
+        return Action(
+            title=gettext("Edit %(address)s", address=_format_address(ref)),
+            effect=effect,
+            button=gettext("Save instance"),
+            fields=_make_editable_fields(entry.weight, entry.metadata, record.check),
+            make_call=make_call,
+            check_permission=lambda viewer: self._can.check_edit(viewer, ref),
+            result=gettext("Saved %(address)s.", address=_format_address(ref)),
+            back=make_instance_url(service, ref.key),
+            version=compute_version(record),
         )
 
     def _check_can_delete_override(self, viewer: ClientIdentity, ref: EntryRef) -> None:

@@ -212,7 +212,10 @@ class SettingsActions:
     async def open_new(self, request: PageRequest) -> Action:
         def check_new(values: FormValues) -> None:
             service = read_service_fields(values)
-            if request.can_read(service) and self._services.get(service) is not None:
+            # A service stays in the catalog for a while after its last instance has left.
+            listed = self._services.get(service)
+            exists = service in self._records.service_settings or (listed is not None and listed.instances)
+            if request.can_read(service) and exists:
                 raise make_exists_error("service", service.name)
 
         return Action(
@@ -416,7 +419,7 @@ class SettingsActions:
             make_call=lambda _: call.if_unchanged(stored),
             check_permission=lambda viewer: self._can.check_change_settings(viewer, service),
             result=gettext("Settings deleted for %(service)s.", service=service.name),
-            back=make_service_url(service),
+            back=lambda _: make_service_url(service) if self._services.get(service) else "/console/services",
             version=compute_version(stored),
             is_destructive=True,
         )

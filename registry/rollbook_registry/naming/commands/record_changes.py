@@ -40,17 +40,23 @@ class RecordCommands:
     _leases: LeaseTable
 
     def apply_durable_records(self, changes: Iterable[CatalogChange], now: float) -> None:
+        deleted: list[ServiceKey] = []
         for change in changes:
             match change:
                 case PersistentInstanceChange():
                     self._apply_persistent_instance(*change, now)
                 case OverrideChange():
                     self._apply_override(*change)
-                case ServiceSettingsChange():
-                    self._apply_service_settings(*change, now)
+                case ServiceSettingsChange(key, settings):
+                    if settings is None and key in self._durable_records.service_settings:
+                        deleted.append(key)
+                    self._apply_service_settings(key, settings, now)
                 case NamespaceChange():
                     self._durable_records.set_record(NAMESPACES, *change)
         self._leases.commit_command(now)
+        # Deleting the settings of a service without instances deletes the service, on every replica.
+        for key in deleted:
+            self._instance_lists.remove_empty_service(key)
 
     def confirm_missing_settings(self, key: ServiceKey, now: float) -> None:
         """Tell subscribers to drop the settings that they have retained for a service that has none."""

@@ -360,7 +360,7 @@ async def test_discovery_works_while_the_store_is_down_and_the_history_catches_u
         assert not any(b"history/" in key for key in etcd.at())
         etcd.faults.clear()
         await until(lambda: sum(b"history/" in key for key in etcd.at()) == 2)
-        assert list_stored(registry) == ["outage_started", "outage_ended"]
+        await until(lambda: list_stored(registry) == ["outage_started", "outage_ended"])
 
 
 @pytest.mark.parametrize("kind", ["pod", "persistent"])
@@ -450,3 +450,18 @@ async def test_the_registry_deletes_entries_after_90_days(tmp_path):
         assert now <= horizon["since"] + 90 * 86_400 <= time.time()
     exported = await place.export()
     assert (b"s89" in exported, b"s91" in exported) == (True, False)
+
+
+async def test_a_deleted_service_leaves_every_replica_and_its_subscribers_drop_its_settings(tmp_path):
+    async with serve_scripted_etcd() as (_, url), replicas(tmp_path, 3, etcd_endpoints=(url,)) as cluster:
+        first, second, _ = everyone = await cluster.ready()
+        await change(first, "PUT", "/services/orders/settings", {"protect_threshold": 0.5})
+        await until(lambda: all(each.catalog.get_service(ORDERS) for each in everyone))
+        async with Client(second.address) as caller:
+            subscription = await caller.subscribe("orders")
+            assert subscription.view.protect_threshold == 0.5
+            await first.request("DELETE", "/services/orders/settings")
+            await until(lambda: not any(each.catalog.get_service(ORDERS) for each in everyone))
+            await until(lambda: subscription.view.protect_threshold is None)
+            await change(first, "POST", "/services/orders/instances", {"ip": "127.0.0.1", "port": 80})
+            await until(lambda: subscription.instances)

@@ -706,7 +706,7 @@ async def _get_session_rejection(speaker, entry):
 
 
 async def test_a_service_with_settings_is_listed_without_instances(start):
-    registry = await start(empty_service_after=0.0)
+    registry = await start()
     settings = {"protect_threshold": 0.4, "metadata": {"team": "shop"}, "check": {"type": "http"}}
     status, body, _ = await registry.request("PUT", f"{SERVICE}/settings", json=settings)
     assert (status, body["protect_threshold"], body["metadata"]) == (200, 0.4, {"team": "shop"})
@@ -718,7 +718,6 @@ async def test_a_service_with_settings_is_listed_without_instances(start):
     await registry.request("PUT", f"{SERVICE}/settings", json={})
     assert (await registry.request("GET", f"{SERVICE}/settings"))[1] == {}
     assert (await registry.request("DELETE", f"{SERVICE}/settings"))[0] == 204
-    finish_steps(registry.catalog.clean_up_in_steps(registry.core.now() + 3600))
     assert (await registry.request("GET", "/services"))[1]["total"] == 0
 
 
