@@ -204,7 +204,7 @@ async def test_a_recent_change_is_a_suspect_even_if_the_instance_started_later(r
         await until(lambda: registry.server.registry.outages.find_outage(ORDERS))
         assert await list_suspects() == [(3, 2, False)]
         await put(registry, "common.yml", "size: 20")
-        assert await list_suspects() == [(3, 2, True)]
+        assert await list_suspects() == [(3, 0, True)], "the rollback has also undone version 2"
         assert "already rolled back" in await ann.open(f"{SERVICES}/orders")
 
 
