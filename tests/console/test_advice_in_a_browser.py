@@ -135,7 +135,7 @@ async def test_a_persistent_instance_can_be_edited(registry, page, tmp_path):
     await page.get_by_role("link", name="Edit").click()
     record = await read()
     assert record["entry"]["metadata"] == {"b": "2"}
-    assert record["check"] == {"type": "http", "path": "/healthz", "interval": 5, "failures": 7}
+    assert record["check"] == {"type": "http", "path": "/healthz", "failures": 7}
 
     await page.get_by_label("Metadata").fill("")
     await page.get_by_label("Health check", exact=True).select_option("")

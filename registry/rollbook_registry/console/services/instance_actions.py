@@ -3,6 +3,8 @@
 from functools import partial
 from typing import Any
 
+import msgspec
+
 from rollbook.errors import Problem
 from rollbook.model import EntryRef, Instance
 from rollbook.model.identifiers import (
@@ -56,11 +58,10 @@ def _make_reason_field(reason: str = "") -> FormField:
 
 
 def _make_editable_fields(
-    weight: float | None, metadata: dict[str, str], check: Check | None
+    weight: str, metadata: dict[str, str], check: Check | None
 ) -> tuple[FormField, ...]:
-    value = format_number_field(weight)
     return (
-        FormField(name="weight", label=gettext("Weight"), kind="number", value=value, placeholder="1"),
+        FormField(name="weight", label=gettext("Weight"), kind="number", value=weight, placeholder="1"),
         make_metadata_field(metadata),
         *make_check_fields(check),
     )
@@ -416,7 +417,7 @@ class InstanceActions:
                     name="port", label=gettext("Port"), kind="number", required=True, placeholder="5432"
                 ),
                 FormField(name="cluster", label=gettext("Instance cluster"), placeholder=DEFAULT_CLUSTER),
-                *_make_editable_fields(None, {}, None),
+                *_make_editable_fields("", {}, None),
             ),
             make_call=make_call,
             check_permission=self._can.check_register,
@@ -439,7 +440,8 @@ class InstanceActions:
         def make_call(values: FormValues) -> ApiCall:
             # Only a replacement can remove a health check, so carry over the fields that are not in the form.
             kept = ("ip", "port", "cluster", "enabled", "alive", "instance_id", "ephemeral")
-            body = {name: getattr(entry, name) for name in kept} | _read_editable(values, record.check)
+            body = {name: value for name, value in msgspec.to_builtins(entry).items() if name in kept}
+            body |= _read_editable(values, record.check)
             return make_service_call("register", service, body).if_unchanged(record)
 
         effect = gettext("Clients of %(service)s are notified immediately.", service=service.name)
@@ -451,7 +453,7 @@ class InstanceActions:
             title=gettext("Edit %(address)s", address=_format_address(ref)),
             effect=effect,
             button=gettext("Save instance"),
-            fields=_make_editable_fields(entry.weight, entry.metadata, record.check),
+            fields=_make_editable_fields(format_number_field(entry.weight), entry.metadata, record.check),
             make_call=make_call,
             check_permission=lambda viewer: self._can.check_edit(viewer, ref),
             result=gettext("Saved %(address)s.", address=_format_address(ref)),

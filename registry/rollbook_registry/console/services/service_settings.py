@@ -100,7 +100,7 @@ def make_check_fields(check: Check | None) -> tuple[FormField, ...]:
             name="check.interval",
             label=gettext("Health check interval (seconds)"),
             kind="number",
-            value=format_number_field(known.interval) if check is not None else "",
+            value=format_number_field(known.interval) if known.interval != Check().interval else "",
             placeholder="5",
         ),
     )

@@ -87,7 +87,12 @@ async def test_a_service_with_a_crashing_pod_is_never_called_healthy(registry, a
     ("gray", "fields", "in_console", "in_cli"),
     [
         ("formal", {"previous_version": 1}, "app.yml/history/1", "config rollback app.yml 1"),
-        ("formal", {"previous_version": 1, "managed_by": "shop/app"}, "shop/app", "content of version 1 in shop/app"),
+        (
+            "formal",
+            {"previous_version": 1, "managed_by": "shop/app"},
+            "shop/app",
+            "content of version 1 in shop/app",
+        ),
         (
             "formal",
             {"is_undone": True},
