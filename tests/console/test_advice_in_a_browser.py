@@ -138,6 +138,7 @@ async def test_a_persistent_instance_can_be_edited(registry, page, tmp_path):
     assert record["check"] == {"type": "http", "path": "/healthz", "failures": 7}
 
     await page.get_by_label("Metadata").fill("")
+    await page.get_by_label("Health check path").fill("")
     await page.get_by_label("Health check", exact=True).select_option("")
     await page.get_by_role("button", name="Save instance").click()
     await expect(page.get_by_role("link", name="Edit")).to_be_visible()
