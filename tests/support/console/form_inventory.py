@@ -420,7 +420,7 @@ BAD_VALUES = ["", "(=", "-5", "1e9", "k=" + "9" * 20_000]
 
 NAMES = (
     *("{name}", "ann", "colleague", "sso", "public", "orders", "billing", "db", "lost", "east"),
-    *("a.yml", "c.yml", "imported", "beta", "host", "blue sky", "theirs"),
+    *("a.yml", "c.yml", "beta", "host", "blue sky", "theirs"),
 )
 """The case-sensitive names that the errors of these forms can mention."""
 
