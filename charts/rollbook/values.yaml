@@ -35,11 +35,11 @@ logLevel: info
 logFormat: json
 # -- Audience of the service account tokens that sidecars, the operator, and the bridge present to the registry.
 audience: rollbook
-# -- Rules that assign Rollbook namespaces and services to the pods of each Kubernetes namespace, in the form `KUBERNETES_NAMESPACE=ROLLBOOK_NAMESPACE/SERVICE`. For example, `shop=retail/*` maps `shop` to `retail`. Defaults to `["*=./*"]`, which maps every Kubernetes namespace to the Rollbook namespace of the same name. With an empty list, all pods share `public` and can register any service. See `docs/guides/access-control.md`.
+# -- Rules that assign Rollbook namespaces and services to the pods of each Kubernetes namespace, in the form `KUBERNETES_NAMESPACE=ROLLBOOK_NAMESPACE/SERVICE`. Defaults to `["*=./*"]`, which maps every Kubernetes namespace to the Rollbook namespace of the same name. See `docs/guides/access-control.md`.
 kubernetesNamespaces: null
-# -- Aliases that map the Nacos namespaces of annotated applications to Rollbook namespaces, in the form `KUBERNETES_NAMESPACE/NACOS_NAMESPACE=ROLLBOOK_NAMESPACE`. For example, `prod/dev=prod` maps `dev` to `prod` for pods in `prod`, and `*/*=.` maps every Nacos namespace to the pod's own namespace. The first matching alias applies. Aliases do not grant access. See `docs/concepts/namespaces.md`.
+# -- Aliases that map the Nacos namespaces of annotated applications to Rollbook namespaces, in the form `KUBERNETES_NAMESPACE/NACOS_NAMESPACE=ROLLBOOK_NAMESPACE`. See `docs/concepts/namespaces.md`.
 nacosNamespaceAliases: null
-# -- Addresses of the Nacos servers that Rollbook replaces, as `HOST[:PORT]`, such as `nacos.infra.svc:8848`. In new pods with the `rollbook.io/nacos-client` annotation, these host names resolve to the sidecar, which relays requests to Rollbook. See `docs/guides/nacos-applications.md`.
+# -- Addresses of the Nacos servers that Rollbook replaces, as `HOST[:PORT]`, such as `nacos.infra.svc:8848`. Annotated pods that connect to them reach Rollbook instead. See `docs/guides/nacos-applications.md`.
 replacedNacosServers: null
 # -- Leave the registry address of annotated Dubbo applications unchanged, which preserves its `namespace` and `group` parameters. You must then list that address in `replacedNacosServers`. See `docs/guides/dubbo.md`.
 keepDubboAddresses: null
@@ -51,15 +51,15 @@ preflight:
   requireSecrets: false
 
 configs:
-  # -- Enable configurations. The registry serves them, the operator publishes ConfigMaps labeled `rollbook.io/publish`, and pods can mount configurations as files. This grants the operator read access to all ConfigMaps. Defaults to `true`, unless several replicas run without etcd.
+  # -- Enable configurations. This grants the operator read access to all ConfigMaps. Defaults to `true`, unless several replicas run without etcd.
   enabled: null
   # -- Level of access that anonymous clients have to configurations: `none` (the default), `read`, or `write`. Keep in mind that configurations often contain passwords.
   anonymousAccess: null
-  # -- Reject content that does not parse, if an earlier version of the configuration did. Rollbacks, imports, and the bridge are exempt. Defaults to `false`.
+  # -- Reject content that does not parse, if an earlier version of the configuration did. Defaults to `false`.
   rejectBroken: null
   # -- Maximum number of configurations.
   maxCount: 20000
-  # -- Maximum total size of all configurations, including their history. If empty, it is 512Mi, or less if the memory limits and volumes of the registry and the bundled etcd cannot hold that much. If you set a size that does not fit, the chart rejects it and lists the values to change.
+  # -- Maximum total size of all configurations, including their history. If empty, it is 512Mi, or less if the memory limits and volumes of the registry and the bundled etcd cannot hold that much.
   maxSize: ""
 
 endpointSlices:
@@ -86,15 +86,15 @@ securityContext:
     drop: ["ALL"]
 
 tls:
-  # -- Name of a Secret in the release namespace that contains the registry's certificate (`tls.crt` and `tls.key`), issued for `<full name>.<namespace>.svc`. It replaces the generated certificate. The registry loads a renewed certificate without a restart.
+  # -- Name of a Secret in the release namespace that contains the registry's certificate (`tls.crt` and `tls.key`), issued for `<full name>.<namespace>.svc`. It replaces the generated certificate.
   existingSecret: ""
-  # -- Generate a certificate in the Secret `<full name>-generated-tls` if you provide none. It is valid for 11 years. Defaults to `true`. Without any certificate, TLS is disabled.
+  # -- Generate a certificate in the Secret `<full name>-generated-tls` if you provide none. Defaults to `true`. Without any certificate, TLS is disabled.
   generate: null
   # -- Additional DNS names and IP addresses for the generated certificate or the one from cert-manager, such as the address that clients outside the Kubernetes cluster use.
   extraNames: []
-  # -- Key of the CA bundle in the TLS Secret that you provide. The operator delivers changes to the bundle to running sidecars. If empty, clients trust the system CAs in their images.
+  # -- Key of the CA bundle in the TLS Secret that you provide. If empty, clients trust the system CAs in their images.
   caKey: ca.crt
-  # -- Reject plaintext connections. Defaults to `true` if you provide a certificate, and to `false` with the generated one. Set this to `false` while you migrate to TLS, because existing sidecars keep using plaintext until their pods are recreated.
+  # -- Reject plaintext connections. Defaults to `true` if you provide a certificate, and to `false` with the generated one. To change it safely, see `docs/guides/tls.md`.
   required: null
   certManager:
     # -- Name of the cert-manager issuer for the registry's certificate. This is an alternative to `tls.existingSecret`.
@@ -117,7 +117,7 @@ networkPolicy:
   checks: []
 
 registry:
-  # -- Number of registry replicas. Use an odd number up to 9. With only one replica, a Spring application's first call to a service fails during a registry restart. To run more replicas, start from `values-ha.yaml`. To scale an existing installation, follow `docs/guides/high-availability.md`.
+  # -- Number of registry replicas. Use an odd number up to 9. To run more than one, follow `docs/guides/high-availability.md`.
   replicas: 1
   # -- Stop all registry replicas except the first, without restarting it. Set this for one upgrade before you lower `registry.replicas` to 1; see `docs/guides/change-topology.md`.
   scaleDown: false
@@ -146,14 +146,14 @@ registry:
       existingSecret: ""
       # -- Key of the administrator password in the Secret.
       key: password
-  # -- Apply roles to services as well as configurations, so that users and anonymous clients can look up and change only the services that their roles cover. Pods, the operator, and administrators keep their access. Defaults to the value of `registry.nacos.auth`. See `docs/guides/users-and-roles.md`.
+  # -- Apply roles to services as well as configurations, so that users and anonymous clients can look up and change only the services that their roles cover. Defaults to the value of `registry.nacos.auth`. See `docs/guides/users-and-roles.md`.
   serviceRoles: null
-  # -- Addresses or networks, in CIDR notation, of the proxies in front of the registry, such as an Ingress controller. The registry accepts a forwarded client address only from these proxies, so do not include other pods. See `docs/guides/ingress.md`.
+  # -- Addresses or networks, in CIDR notation, of the proxies in front of the registry, such as an Ingress controller. They can claim any client address, so do not include other pods. See `docs/guides/ingress.md`.
   trustedProxies: []
-  # -- Maps the ID of a Rollbook namespace to a list of its shared networks, in CIDR notation. An instance that a Nacos client registers outside them is private to its machine. See `docs/guides/laptops.md`.
+  # -- Maps the ID of a Rollbook namespace to a list of its shared networks, in CIDR notation. Nacos instances outside them are private. See `docs/guides/laptops.md`.
   sharedNetworks: null
   oidc:
-    # -- Issuer URL of an OpenID Connect provider. Setting it adds single sign-on to the console. See `docs/guides/single-sign-on.md`.
+    # -- Issuer URL of an OpenID Connect provider. Setting it enables single sign-on. See `docs/guides/single-sign-on.md`.
     issuer: null
     # -- Client ID of the registry at the provider.
     clientId: ""
@@ -170,7 +170,7 @@ registry:
     administratorGroups: []
     # -- Claim that lists a person's groups. Use dots to select a nested claim.
     groupsClaim: groups
-    # -- Scopes to request in addition to `openid`. If empty, the registry requests `profile` and `email`, and also `groups` if the provider advertises it, and tries again with fewer scopes if the provider rejects them.
+    # -- Scopes to request in addition to `openid`. If empty, the registry requests `profile` and `email`, and also `groups` if the provider advertises it.
     scopes: []
     # -- URL to which the provider returns after a login, as `https://HOST/console/login/callback`. If empty, it is derived from the `Host` and `X-Forwarded-Proto` headers.
     redirectUrl: ""
@@ -195,7 +195,7 @@ registry:
     # -- Annotations to add to the registry's Service.
     annotations: {}
   persistence:
-    # -- Store the registry's snapshot, outages, and durable records (configurations, persistent instances, overrides, service settings, namespaces, and users) on a persistent volume. You can disable the volume only if the durable records are in etcd. A replica without a volume loads the ephemeral instances from its peers, so keep the volume if you run a single replica. To change this value later, see `docs/guides/upgrading.md`.
+    # -- Store the registry's snapshot, outages, and durable records on a persistent volume. Disable it only if several replicas share etcd. To change this value later, see `docs/guides/upgrading.md`.
     enabled: true
     # -- StorageClass for the registry's volume. If empty, the default StorageClass is used.
     storageClass: ""
@@ -207,7 +207,7 @@ registry:
     whenDeleted: Retain
   # -- Size limit of the `emptyDir` volume that holds a replica's snapshot and its local copy of the records in etcd when persistence is disabled. If empty, it is 1Gi, plus three times `configs.maxSize` if configurations are enabled.
   dataSizeLimit: ""
-  # -- Resource requests and limits for each registry replica. A replica uses at most one CPU core. The memory limit is enough for a registry that has reached all of its default limits at the same time; see `docs/guides/sizing.md`.
+  # -- Resource requests and limits for each registry replica. See `docs/guides/sizing.md`.
   resources:
     requests:
       memory: 128Mi
@@ -242,7 +242,7 @@ registry:
     # -- Labels to add to the ServiceMonitor so that your Prometheus selects it.
     labels: {}
   prometheusRule:
-    # -- Create a PrometheusRule that contains Rollbook's alerts. The alerts for the operator, the webhook, the bridge, and the sidecars are included only if the corresponding `podMonitor` is enabled. `docs/reference/alerts.md` explains each alert.
+    # -- Create a PrometheusRule that contains Rollbook's alerts. The alerts for the operator, the webhook, the bridge, and the sidecars are included only if the corresponding `podMonitor` is enabled.
     enabled: false
     # -- Labels to add to the PrometheusRule so that your Prometheus selects it.
     labels: {}
@@ -250,7 +250,7 @@ registry:
     alertLabels: {}
     # -- Value of the `job` label on the registry's metrics in your Prometheus. Defaults to the job name that the chart's ServiceMonitor produces.
     job: ""
-  # -- Termination grace period of the registry pods, in seconds. Must be greater than `registry.drainSeconds`. A replica with thousands of clients needs up to 170 seconds to hand them over to the other replicas.
+  # -- Termination grace period of the registry pods, in seconds. Must be greater than `registry.drainSeconds`. A replica can need up to 170 seconds to hand over its clients.
   terminationGracePeriodSeconds: 180
   # -- Labels to add to the registry pods.
   podLabels: {}
@@ -282,7 +282,7 @@ registry:
   priorityClassName: ""
 
 store:
-  # -- Require etcd when the registry has more than one replica. If you disable this and `registry.nacos.auth`, replicas with volumes can run without etcd, but any write of a durable record (a persistent instance, override, service setting, namespace, or user) returns 501.
+  # -- Require etcd when the registry has more than one replica. If you disable this and `registry.nacos.auth`, replicas with volumes can run without etcd, but any write of a durable record returns 501.
   required: true
   encryption:
     # -- Name of a Secret that contains the keys that encrypt durable records and backups, one per line, each as printed by `openssl rand -base64 32`. If empty, records are stored in plaintext. See `docs/guides/encryption.md`.
@@ -294,9 +294,9 @@ store:
     endpoints: []
     # -- Prefix for all keys in etcd. Defaults to `/rollbook/<Kubernetes namespace>/<release>/`.
     prefix: ""
-    # -- Confirm that this upgrade intentionally switches to a different etcd cluster or key prefix. Set it for that upgrade only. If the new location is empty, a registry with a persistent volume fills it from its local copy; otherwise, you must import the durable records. See `docs/guides/change-topology.md`.
+    # -- Confirm that this upgrade intentionally switches to a different etcd cluster or key prefix. Set it for that upgrade only. See `docs/guides/change-topology.md`.
     moved: false
-    # -- Move the durable records from etcd back to SQLite on the registry's persistent volume. Keep etcd configured for this upgrade, and remove both settings in the next one.
+    # -- Move the durable records from etcd back to SQLite on the registry's persistent volume. See `docs/guides/change-topology.md`.
     moveBack: false
     # -- The side to keep when a move finds records that were changed both in SQLite and in etcd: `sqlite` or `etcd`. If empty, the move fails and lists those records. Set it for one upgrade only.
     prefer: ""
@@ -314,7 +314,7 @@ store:
       key: password
 
 backups:
-  # -- Enable scheduled backups of the durable records. The backups are stored on a dedicated volume, which `helm uninstall` does not delete. See `docs/guides/backup-and-restore.md`. Defaults to `false`.
+  # -- Enable scheduled backups of the durable records. See `docs/guides/backup-and-restore.md`. Defaults to `false`.
   enabled: null
   # -- Time between backups, such as `30m`, `6h`, or `1d`. The maximum is `31d`.
   interval: 24h
@@ -366,7 +366,7 @@ etcd:
     # -- Maximum number of etcd pods that can be evicted at the same time.
     maxUnavailable: 1
   serviceAccount:
-    # -- Create a ServiceAccount for etcd. It has no permissions.
+    # -- Create a ServiceAccount for etcd.
     create: true
     # -- Name of the ServiceAccount. Defaults to `<full name>-etcd`.
     name: ""
@@ -427,7 +427,7 @@ operator:
     tag: ""
     # -- Digest of the operator image (`sha256:...`). Takes precedence over the tag.
     digest: ""
-  # -- Resource requests and limits for the operator. Its memory usage grows with the number of pods, but not with the size of published ConfigMaps.
+  # -- Resource requests and limits for the operator.
   resources:
     requests:
       cpu: 50m
@@ -478,7 +478,7 @@ webhook:
   enabled: true
   # -- Number of webhook replicas.
   replicas: 2
-  # -- Kubernetes namespaces to exclude from sidecar injection. Namespaces labeled `rollbook.io/inject: "false"` are always excluded. The release namespace is also excluded, unless it is `default`.
+  # -- Kubernetes namespaces to exclude from sidecar injection.
   excludedNamespaces: ["kube-system"]
   # -- Label selector that limits sidecar injection to matching Kubernetes namespaces.
   namespaceSelector: {}
@@ -492,7 +492,7 @@ webhook:
       issuer: ""
       # -- Kind of the cert-manager issuer: `Issuer` or `ClusterIssuer`.
       kind: Issuer
-  # -- Number of seconds that the API server waits for the webhook. If the call times out, the pod starts without a sidecar, unless `webhook.configsFailurePolicy` rejects it.
+  # -- Number of seconds that the API server waits for the webhook.
   timeoutSeconds: 3
   # -- How to handle a new pod with the `rollbook.io/configs` or `rollbook.io/nacos-client` annotation while the webhook is unavailable. `Fail` rejects the pod, and its controller retries until the webhook is back. `Ignore` lets it start without its files, or with its old Nacos server. Other pods are never rejected.
   configsFailurePolicy: Fail
@@ -556,7 +556,7 @@ sidecar:
   image:
     # -- Image registry of the sidecar image, unless `image.registry` is set. A released chart defaults to the image registry of its release.
     registry: ""
-    # -- Repository of the sidecar image. Every node that runs a pod with a sidecar must be able to pull it.
+    # -- Repository of the sidecar image.
     repository: rollbook/sidecar
     # -- Tag of the sidecar image. Defaults to `image.tag`.
     tag: ""
@@ -615,7 +615,7 @@ bridge:
       key: ca.crt
   # -- Rollbook namespaces to synchronize. Write `LOCAL=REMOTE` if the remote namespace has a different ID.
   namespaces: ["public"]
-  # -- Direction in which services are copied: `both`, `import` (from the remote registry), `export` (to the remote registry), or `none`. Instances are never imported into a service that `kubernetesNamespaces` reserves.
+  # -- Direction in which services are copied: `both`, `import` (from the remote registry), `export` (to the remote registry), or `none`.
   direction: both
   # -- Services to synchronize, as `[GROUP@@]PATTERN`, such as `orders-*`. If empty, all services are synchronized.
   services: []
@@ -638,7 +638,7 @@ bridge:
     # -- Maximum number of bridge pods that can be evicted at the same time.
     maxUnavailable: 1
   serviceAccount:
-    # -- Create a ServiceAccount for the bridge. It has no Kubernetes permissions.
+    # -- Create a ServiceAccount for the bridge.
     create: true
     # -- Name of the ServiceAccount. Defaults to `<full name>-bridge`.
     name: ""
