@@ -22,7 +22,7 @@ global:
   imagePullSecrets: []
 
 image:
-  # -- Image registry for all images, including etcd, such as `registry.example.com:5000`. If empty, each image uses its own `registry` value.
+  # -- Image registry for all images, including etcd, such as `registry.example.com:5000`. If empty, each image uses its own `registry` value, which a released chart sets.
   registry: ""
   # -- Tag of the Rollbook images. Defaults to the tag that `make images` last pushed from this checkout, or else to the chart's `appVersion`.
   tag: ""
@@ -90,7 +90,7 @@ tls:
   existingSecret: ""
   # -- Generate a certificate in the Secret `<full name>-generated-tls` if you provide none. Defaults to `true`. Without any certificate, TLS is disabled.
   generate: null
-  # -- Additional DNS names and IP addresses for the generated certificate or the one from cert-manager, such as the address that clients outside the Kubernetes cluster use.
+  # -- Additional DNS names and IP addresses for the generated certificate or the one from cert-manager.
   extraNames: []
   # -- Key of the CA bundle in the TLS Secret that you provide. If empty, clients trust the system CAs in their images.
   caKey: ca.crt
@@ -119,10 +119,10 @@ networkPolicy:
 registry:
   # -- Number of registry replicas. Use an odd number up to 9. To run more than one, follow `docs/guides/high-availability.md`.
   replicas: 1
-  # -- Stop all registry replicas except the first, without restarting it. Set this for one upgrade before you lower `registry.replicas` to 1; see `docs/guides/change-topology.md`.
+  # -- Stop all registry replicas except the first, without restarting it. See `docs/guides/change-topology.md`.
   scaleDown: false
   image:
-    # -- Image registry of the registry image, unless `image.registry` is set. A released chart defaults to the image registry of its release.
+    # -- Image registry of the registry image, unless `image.registry` is set.
     registry: ""
     # -- Repository of the registry image.
     repository: rollbook/registry
@@ -133,7 +133,7 @@ registry:
   # -- Authentication mode for writes. With `kubernetes`, a pod can modify only its own instances, and the operator can modify all instances. With `none`, any client can modify anything, so use it only in test clusters.
   auth: kubernetes
   nacos:
-    # -- Serve the Nacos APIs (HTTP, gRPC, and UDP). You can disable them if you have no Nacos clients.
+    # -- Serve the Nacos APIs (HTTP, gRPC, and UDP).
     enabled: true
     # -- Serve the Nacos HTTP API at `/nacos` on port 8848, and send UDP pushes to Nacos 1.x clients.
     http: true
@@ -150,7 +150,7 @@ registry:
   serviceRoles: null
   # -- Addresses or networks, in CIDR notation, of the proxies in front of the registry, such as an Ingress controller. They can claim any client address, so do not include other pods. See `docs/guides/ingress.md`.
   trustedProxies: []
-  # -- Maps the ID of a Rollbook namespace to a list of its shared networks, in CIDR notation. Nacos instances outside them are private. See `docs/guides/laptops.md`.
+  # -- Maps the ID of a Rollbook namespace to a list of its shared networks, in CIDR notation. Instances that Nacos clients register outside them are private. See `docs/guides/laptops.md`.
   sharedNetworks: null
   oidc:
     # -- Issuer URL of an OpenID Connect provider. Setting it enables single sign-on. See `docs/guides/single-sign-on.md`.
@@ -216,7 +216,7 @@ registry:
   # -- CPU request of each registry replica, unless you set `registry.resources.requests.cpu`. The production and high-availability values raise it to 500m.
   defaultCpuRequest: 100m
   peerSecret:
-    # -- Name of a Secret that contains the peer secret, which registry replicas and etcd members use to authenticate each other. The peer secret is a line of at least 16 bytes. If empty, Kubernetes generates one.
+    # -- Name of a Secret that contains the peer secret, which registry replicas and etcd members use to authenticate each other. If empty, Kubernetes generates one.
     existingSecret: ""
     # -- Key of the peer secret in the Secret.
     key: secret
@@ -285,7 +285,7 @@ store:
   # -- Require etcd when the registry has more than one replica. If you disable this and `registry.nacos.auth`, replicas with volumes can run without etcd, but any write of a durable record returns 501.
   required: true
   encryption:
-    # -- Name of a Secret that contains the keys that encrypt durable records and backups, one per line, each as printed by `openssl rand -base64 32`. If empty, records are stored in plaintext. See `docs/guides/encryption.md`.
+    # -- Name of a Secret that contains the keys that encrypt durable records and backups. If empty, records are stored in plaintext. See `docs/guides/encryption.md`.
     existingSecret: ""
     # -- Key in the Secret whose value lists the encryption keys.
     key: keys
@@ -403,7 +403,7 @@ etcd:
   priorityClassName: ""
 
 crds:
-  # -- Install and upgrade the CustomResourceDefinitions (CRDs). Disable this if another Rollbook release in the Kubernetes cluster already manages them.
+  # -- Install and upgrade the CustomResourceDefinitions (CRDs).
   install: true
   # -- Keep the CRDs and all custom resources when the release is uninstalled.
   keep: true
@@ -419,7 +419,7 @@ operator:
     # -- Maximum number of operator pods that can be evicted at the same time.
     maxUnavailable: 1
   image:
-    # -- Image registry of the operator image, unless `image.registry` is set. A released chart defaults to the image registry of its release.
+    # -- Image registry of the operator image, unless `image.registry` is set.
     registry: ""
     # -- Repository of the operator image, which the webhook also uses.
     repository: rollbook/operator
@@ -494,7 +494,7 @@ webhook:
       kind: Issuer
   # -- Number of seconds that the API server waits for the webhook.
   timeoutSeconds: 3
-  # -- How to handle a new pod with the `rollbook.io/configs` or `rollbook.io/nacos-client` annotation while the webhook is unavailable. `Fail` rejects the pod, and its controller retries until the webhook is back. `Ignore` lets it start without its files, or with its old Nacos server. Other pods are never rejected.
+  # -- How to handle a new pod with the `rollbook.io/configs` or `rollbook.io/nacos-client` annotation while the webhook is unavailable. `Fail` rejects the pod. `Ignore` lets it start without its files, or with its old Nacos server. Other pods are never rejected.
   configsFailurePolicy: Fail
   # -- Number of seconds that a terminating webhook pod keeps serving while Kubernetes stops routing requests to it.
   drainSeconds: 5
@@ -554,7 +554,7 @@ webhook:
 
 sidecar:
   image:
-    # -- Image registry of the sidecar image, unless `image.registry` is set. A released chart defaults to the image registry of its release.
+    # -- Image registry of the sidecar image, unless `image.registry` is set.
     registry: ""
     # -- Repository of the sidecar image.
     repository: rollbook/sidecar
@@ -562,14 +562,14 @@ sidecar:
     tag: ""
     # -- Digest of the sidecar image (`sha256:...`). Takes precedence over the tag.
     digest: ""
-  # -- Resource requests and limits for injected sidecars. A pod can override them with the `rollbook.io/sidecar-resources` annotation.
+  # -- Resource requests and limits for injected sidecars.
   resources:
     requests:
       cpu: 10m
       memory: 40Mi
     limits:
       memory: 256Mi
-  # -- Settings for injected sidecars, such as `proxy-answer-timeout: 2m`. Each key is a `rollbook-sidecar` flag without the leading dashes: `proxy`, `proxy-*`, `outlier-*`, `check-*`, `max-*`, `log-*`, `strategy`, `prefer-zone`, `slow-start`, or `first-lookup-timeout`. A pod can override them with the `rollbook.io/sidecar-settings` annotation. Changes apply to new pods.
+  # -- Settings for injected sidecars, such as `proxy-answer-timeout: 2m`. Each key is a `rollbook-sidecar` flag without the leading dashes: `proxy`, `proxy-*`, `outlier-*`, `check-*`, `max-*`, `log-*`, `strategy`, `prefer-zone`, `slow-start`, or `first-lookup-timeout`. Changes apply to new pods.
   settings: {}
   # -- Names of the image pull Secrets to add to pods that receive a sidecar. The Secrets must exist in each pod's namespace.
   imagePullSecrets: []
