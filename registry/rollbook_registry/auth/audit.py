@@ -6,6 +6,7 @@ contains a query string, a body, or the text of an error, any of which could hol
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import sys
 from collections import Counter
@@ -121,6 +122,7 @@ def clean_text(text: str) -> str:
     return text if len(text) <= MAX_TEXT_LENGTH else f"{text[:MAX_TEXT_LENGTH]}..."
 
 
+@dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class AuditedRequest:
     """A context manager that logs at most one event, when a request ends.
 
@@ -140,20 +142,13 @@ class AuditedRequest:
         is_in_history: Whether the request has written its entries to the durable history.
     """
 
-    def __init__(
-        self,
-        *,
-        api: str,
-        address: str,
-        action: str = "",
-        target: str = "",
-        identity: ClientIdentity | None = None,
-    ) -> None:
-        self.api = api
-        self.address = address
-        self.action = action
-        self.target = target
-        self.identity = identity
+    api: str
+    address: str
+    action: str = ""
+    target: str = ""
+    identity: ClientIdentity | None = None
+
+    def __post_init__(self) -> None:
         self.is_routine = False
         self.status: int = HTTPStatus.OK
         self.has_effect = False

@@ -5,6 +5,7 @@ the account, unless users or configurations already exist.
 """
 
 import asyncio
+import dataclasses
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Final
@@ -25,43 +26,30 @@ GENERATED_PASSWORD_BYTES: Final = 18
 """The number of random bytes in a generated password."""
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class FirstAdministrator:
-    def __init__(
-        self,
-        records: AuthRecords,
-        password_checker: PasswordChecker,
-        *,
-        random: Callable[[int], bytes],
-        login_required: bool,
-        has_configs: Callable[[], bool],
-        has_no_users: Callable[[], bool],
-        lacks_administrator: Callable[[], bool],
-        create_first_user: Callable[[str, str], Awaitable[None]],
-        set_password: Callable[[str, bytes], Awaitable[None]],
-    ) -> None:
-        self._records = records
-        self._password_checker = password_checker
-        self._random = random
-        self._login_required = login_required
-        self._has_configs = has_configs
-        self._has_no_users = has_no_users
-        self._lacks_administrator = lacks_administrator
-        self._create_first_user = create_first_user
-        self._set_password = set_password
+    _records: AuthRecords
+    _password_checker: PasswordChecker
+    _: dataclasses.KW_ONLY
+    random: Callable[[int], bytes]
+    login_required: bool
+    has_configs: Callable[[], bool]
+    has_no_users: Callable[[], bool]
+    lacks_administrator: Callable[[], bool]
+    create_first_user: Callable[[str, str], Awaitable[None]]
+    set_password: Callable[[str, bytes], Awaitable[None]]
+
+    def __post_init__(self) -> None:
         self.has_password_file = False
         """Whether the account is reserved for the password file, which may still be waiting for the store."""
 
     async def apply_password_file(self, password_file: Path | None) -> None:
-        if password_file is not None and self._lacks_administrator():
+        if password_file is not None and self.lacks_administrator():
             try:
                 password = await asyncio.to_thread(read_password_file, password_file)
-                await self._create_first_user(FIRST_ADMINISTRATOR, password)
+                await self.create_first_user(FIRST_ADMINISTRATOR, password)
             except (OSError, ValueError, Problem) as error:
-                if (
-                    isinstance(error, Problem)
-                    and error.code == "conflict"
-                    and not self._lacks_administrator()
-                ):
+                if isinstance(error, Problem) and error.code == "conflict" and not self.lacks_administrator():
                     return  # another replica created the user first, from the same file
                 # Prefer strerror, because str(error) would repeat the path.
                 text = getattr(error, "strerror", None) or str(error)
@@ -87,7 +75,7 @@ class FirstAdministrator:
                     "(see docs/guides/passwords.md)"
                 ),
             )
-        if self._login_required and self._has_no_users():
+        if self.login_required and self.has_no_users():
             log.warning(
                 "no_users",
                 effect="no client can log in",
@@ -117,7 +105,7 @@ class FirstAdministrator:
             )
         if marked:
             try:
-                await self._set_password(FIRST_ADMINISTRATOR, password)
+                await self.set_password(FIRST_ADMINISTRATOR, password)
             except Problem:
                 return False  # retried at the next start
             log.warning(
@@ -128,7 +116,7 @@ class FirstAdministrator:
         return marked
 
     async def claim(self, password: str = "", *, peer: str) -> str:
-        if not self._login_required:
+        if not self.login_required:
             raise Problem(
                 "conflict",
                 "cannot create an administrator while authentication is off, because any client could do "
@@ -137,7 +125,7 @@ class FirstAdministrator:
                 field="--nacos-auth",
                 accepted="true",
             )
-        if self.has_password_file and self._has_no_users():
+        if self.has_password_file and self.has_no_users():
             raise Problem(
                 "forbidden",
                 "cannot create the first administrator through the API, because the registry creates it "
@@ -145,7 +133,7 @@ class FirstAdministrator:
                 field="--nacos-admin-password-file",
                 accepted="a login with the password in that file",
             )
-        if self._has_configs() and self._has_no_users():
+        if self.has_configs() and self.has_no_users():
             raise Problem(
                 "forbidden",
                 "cannot create the first administrator through the API, because that would expose the "
@@ -153,12 +141,12 @@ class FirstAdministrator:
                 field="--nacos-admin-password-file",
                 accepted="a file that contains the administrator's password (requires a restart)",
             )
-        if not self._has_no_users():
+        if not self.has_no_users():
             # Setup scripts expect this error even if their password would be too short.
             raise Problem("conflict", "an administrator already exists")
-        password = password or self._random(GENERATED_PASSWORD_BYTES).hex()
+        password = password or self.random(GENERATED_PASSWORD_BYTES).hex()
         password_rules.check_new_password(password)
-        await self._create_first_user(FIRST_ADMINISTRATOR, password)
+        await self.create_first_user(FIRST_ADMINISTRATOR, password)
         log.warning(
             "first_administrator", username=FIRST_ADMINISTRATOR, by="POST /v1/auth/users/admin", peer=peer
         )

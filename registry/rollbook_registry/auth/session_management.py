@@ -6,6 +6,7 @@ instead.
 """
 
 import asyncio
+import dataclasses
 from collections.abc import Callable
 from typing import Final
 lazy import difflib
@@ -50,34 +51,27 @@ def check_can_end_sessions(identity: ClientIdentity) -> None:
     permissions.check_can_manage_users(identity)
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class SessionService:
     """Ends people's sessions on behalf of an administrator. This works even if password logins are off."""
 
-    def __init__(
-        self,
-        records: AuthRecords,
-        record_service: RecordService,
-        *,
-        wall: Callable[[], float],
-        random: Callable[[int], bytes],
-        external_series: str,
-    ) -> None:
-        self._series = external_series
-        self._records = records
-        self._record_service = record_service
-        self._wall = wall
-        self._random = random
+    _records: AuthRecords
+    _record_service: RecordService
+    _: dataclasses.KW_ONLY
+    wall: Callable[[], float]
+    random: Callable[[int], bytes]
+    external_series: str
 
     async def start_external_session(self, name: str, *, ttl: int) -> str:
         """Record a single sign-on login, and return the ID of its session."""
-        key, now, random = make_subject_key(name), self._wall(), self._random(8)
+        key, now, random = make_subject_key(name), self.wall(), self.random(8)
         session = self._records.logouts.get(key, Logouts()).make_next_session_id(now, random)
 
         def add_login(current: LogoutsChange) -> LogoutsChange:
             nonlocal session
             logouts = current.logouts or Logouts()
             session = logouts.make_next_session_id(now, random)
-            login = RecordedLogin(session, int(now) + ttl, self._series)
+            login = RecordedLogin(session, int(now) + ttl, self.external_series)
             return LogoutsChange(key, logouts.with_login(name, login, now))
 
         try:
@@ -89,15 +83,15 @@ class SessionService:
 
     def count_external_sessions(self, name: str) -> int:
         return self._records.logouts.get(make_subject_key(name), Logouts()).count_active(
-            self._wall(), self._series
+            self.wall(), self.external_series
         )
 
     def list_external_sessions(self) -> dict[str, int]:
         """Return the number of active sessions of each person who is logged in with single sign-on."""
         self._record_service.check_records_known()
-        now = self._wall()
+        now = self.wall()
         counts = (
-            (logouts.name, logouts.count_active(now, self._series))
+            (logouts.name, logouts.count_active(now, self.external_series))
             for logouts in self._records.logouts.values()
         )
         return dict(sorted((name, count) for name, count in counts if count))
@@ -124,7 +118,7 @@ class SessionService:
         def renew_series(current: UserChange) -> UserChange:
             if current.user is None:
                 raise self._make_unknown_name_error(name)
-            series = self._random(password_rules.SERIES_BYTES).hex()
+            series = self.random(password_rules.SERIES_BYTES).hex()
             return UserChange(name, msgspec.structs.replace(current.user, series=series))
 
         await self._record_service.update_record(UserChange(name, None), renew_series)
@@ -135,10 +129,10 @@ class SessionService:
 
         def end_all(current: LogoutsChange) -> LogoutsChange:
             nonlocal count
-            logouts, now = current.logouts or Logouts(), self._wall()
+            logouts, now = current.logouts or Logouts(), self.wall()
             if not logouts.name and not force:
                 raise self._make_unknown_name_error(name)
-            count = logouts.count_active(now, self._series)
+            count = logouts.count_active(now, self.external_series)
             return LogoutsChange(key, logouts.with_all_ended(now))
 
         await self._record_service.update_record(LogoutsChange(key, None), end_all)

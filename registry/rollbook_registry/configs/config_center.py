@@ -130,10 +130,10 @@ class ConfigCenter:
         self.writer = ConfigWriter(
             self.catalog,
             record_service,
-            wall=wall,
-            max_configs=settings.max_configs,
-            max_bytes=settings.max_config_bytes,
-            check_content=self.broken.check_write if settings.reject_broken_configs else None,
+            wall,
+            settings.max_configs,
+            settings.max_config_bytes,
+            self.broken.check_write if settings.reject_broken_configs else None,
         )
         self.proposals = ProposalReader(self.catalog, self.access, self.present_record)
         if metrics is not None:

@@ -3,6 +3,7 @@
 To keep cardinality bounded, no metric is labeled by configuration or by client.
 """
 
+import dataclasses
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final
@@ -31,22 +32,15 @@ def make_rollout_histogram(registry: CollectorRegistry) -> Histogram:
     )
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ConfigCollector(Collector):
     """Collects the configuration center's counters at scrape time."""
 
-    def __init__(
-        self,
-        catalog: ConfigCatalog,
-        subscriptions: ConfigSubscriptions,
-        deliveries: Deliveries,
-        change_counts: Mapping[str, int],
-        broken: BrokenContent,
-    ) -> None:
-        self._catalog = catalog
-        self._subscriptions = subscriptions
-        self._deliveries = deliveries
-        self._change_counts = change_counts
-        self._broken = broken
+    _catalog: ConfigCatalog
+    _subscriptions: ConfigSubscriptions
+    _deliveries: Deliveries
+    _change_counts: Mapping[str, int]
+    _broken: BrokenContent
 
     def collect(self) -> Iterable[Metric]:
         catalog, subscriptions = self._catalog, self._subscriptions

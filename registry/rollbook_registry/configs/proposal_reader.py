@@ -1,5 +1,6 @@
 """Describes pending proposals to reviewers. `ConfigWriter` creates, publishes, and removes them."""
 
+import dataclasses
 from collections.abc import Callable
 
 import msgspec
@@ -17,18 +18,15 @@ from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_
 lazy from rollbook_common.configs.text_diff import make_config_diff
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ProposalReader:
     """Reads proposals from the catalog. Callers first confirm that this replica is current."""
 
-    def __init__(
-        self,
-        catalog: ConfigCatalog,
-        access: ConfigAccess,
-        present_record: Callable[[ConfigRecord, ClientIdentity], ConfigRecord],
-    ) -> None:
-        self._catalog = catalog
-        self._access = access
-        self._present_record = present_record
+    _catalog: ConfigCatalog
+    _access: ConfigAccess
+    _present_record: Callable[[ConfigRecord, ClientIdentity], ConfigRecord]
+
+    def __post_init__(self) -> None:
         self._diffs = RequestQueue("diffs")
 
     def list_readable(self, viewer: ClientIdentity, namespace: str | None = None) -> list[ProposalInfo]:

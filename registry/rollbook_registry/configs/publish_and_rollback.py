@@ -11,6 +11,7 @@ A write returns only after the catalog has applied it, so a client can immediate
 """
 
 import asyncio
+import dataclasses
 import functools
 import logging
 from collections import Counter
@@ -79,6 +80,7 @@ class NoRoom(Exception):  # noqa: N818  # used for control flow in the writer
         self.missing_bytes = missing_bytes
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ConfigWriter:
     """Writes configurations to the store.
 
@@ -89,25 +91,17 @@ class ConfigWriter:
         check_content: Receives the planned changes of a publish, and raises `Problem` to reject them.
     """
 
-    def __init__(
-        self,
-        catalog: ConfigCatalog,
-        record_service: RecordService,
-        *,
-        wall: Callable[[], float],
-        max_configs: int,
-        max_bytes: int,
-        check_content: Callable[[Sequence[RecordChange]], Awaitable[None]] | None = None,
-    ) -> None:
-        self._check_content = check_content
-        self._catalog = catalog
-        self._record_service = record_service
-        self._write_if_unchanged = record_service.write_if_unchanged
-        self._planner = ConfigPlanner(catalog, wall=wall, max_configs=max_configs, max_bytes=max_bytes)
-        self._history = HistoryReader(catalog)
-        self._wall = wall
-        self._max_configs = max_configs
-        self._max_bytes = max_bytes
+    _catalog: ConfigCatalog
+    _record_service: RecordService
+    _wall: Callable[[], float]
+    _max_configs: int
+    _max_bytes: int
+    _check_content: Callable[[Sequence[RecordChange]], Awaitable[None]] | None = None
+
+    def __post_init__(self) -> None:
+        self._write_if_unchanged = self._record_service.write_if_unchanged
+        self._planner = ConfigPlanner(self._catalog, self._wall, self._max_configs, self._max_bytes)
+        self._history = HistoryReader(self._catalog)
         # Writes in flight count toward the limits, so that concurrent requests cannot exceed them together.
         self._pending_configs = 0
         self._pending_bytes = 0

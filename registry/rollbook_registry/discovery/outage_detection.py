@@ -14,6 +14,7 @@ order, so a restarted replica can learn about current outages and their dismissa
 registry restores them from its data directory instead. This module performs no I/O.
 """
 
+import dataclasses
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from itertools import islice
@@ -116,6 +117,7 @@ def _find_reason(service: Service | None) -> str:
     return "disabled" if service.healthy else "unhealthy"
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class OutageTracker:
     """The outages that this replica knows of.
 
@@ -125,20 +127,14 @@ class OutageTracker:
             or suspected losses, which keeps registrations fast.
     """
 
-    def __init__(
-        self,
-        services: ServiceIndex,
-        history: EventHistory,
-        *,
-        retention: float,
-        wall: Callable[[], float],
-        laptop_namespaces: Collection[str] = (),
-    ) -> None:
-        self._laptop_namespaces = laptop_namespaces
-        self._services = services
-        self._history = history
-        self._retention = retention
-        self._wall = wall
+    _services: ServiceIndex
+    _history: EventHistory
+    _: dataclasses.KW_ONLY
+    retention: float
+    wall: Callable[[], float]
+    laptop_namespaces: Collection[str] = ()
+
+    def __post_init__(self) -> None:
         self._records: dict[ServiceKey, OutageRecord] = {}
         self._ended_at: dict[ServiceKey, float] = {}
         self._needed_at: dict[ServiceKey, float] = {}
@@ -200,7 +196,7 @@ class OutageTracker:
         service = self._services.get(key)
         if key in self._records or (service is not None and not service.is_private_only):
             return True
-        if key.namespace not in self._laptop_namespaces:
+        if key.namespace not in self.laptop_namespaces:
             return key in self._history
         # An override can outlive a private instance, so it does not prove that the service was ever shared.
         return any(e.key and e.reason not in _OVERRIDE_REASONS for e in self._history.service_events(key))
@@ -214,7 +210,7 @@ class OutageTracker:
         if self.find_outage(key) is None:
             return False
         record = self._records[key]
-        self._store(msgspec.structs.replace(record, dismissed_at=max(self._wall(), record.since)))
+        self._store(msgspec.structs.replace(record, dismissed_at=max(self.wall(), record.since)))
         return True
 
     def record_loss(self, event: EntryEvent) -> None:
@@ -254,7 +250,7 @@ class OutageTracker:
 
         No outage starts unless ``settled`` is true, because instances may still be reconnecting.
         """
-        now = self._wall()
+        now = self.wall()
         self._own_subscribers = counts
         self._ended_at = {key: at for key, at in self._ended_at.items() if now - at < PEER_MEMORY}
         self._peers = {o: p for o, p in self._peers.items() if o in replicas and now - p.at < PEER_MEMORY}
@@ -277,14 +273,14 @@ class OutageTracker:
         """Resume saved outages once the catalog is loaded, giving their subscribers time to reconnect."""
         for record in records:
             if not is_available(self._services.get(record.service)):
-                self._needed_at[record.service] = self._wall()
+                self._needed_at[record.service] = self.wall()
                 self._store(record)
 
     def export_state(self) -> OutageState:
         return OutageState(list(self._records.values()), list(self._own_subscribers.items()))
 
     def merge_state(self, ordinal: int, state: OutageState) -> None:
-        self._peers[ordinal] = _PeerCounts(self._wall(), dict(state.subscribers))
+        self._peers[ordinal] = _PeerCounts(self.wall(), dict(state.subscribers))
         self._count_subscribers()
         for record in state.records:
             own = self._records.get(record.service)
@@ -306,13 +302,13 @@ class OutageTracker:
                 self._notify(key)
 
     def _is_needed(self, record: OutageRecord) -> bool:
-        return record.service in self._subscribers or self._wall() - record.lost_at < self._retention
+        return record.service in self._subscribers or self.wall() - record.lost_at < self.retention
 
     def _is_current(self, record: OutageRecord) -> bool:
         return self._is_needed(record) and not is_available(self._services.get(record.service))
 
     def _store_loss(self, key: ServiceKey, reason: str, instances: Iterable[str]) -> None:
-        now = self._wall()
+        now = self.wall()
         record = self._records.get(key) or OutageRecord(key, now)
         keys = tuple(islice(instances, MAX_INSTANCE_KEYS))
         record = msgspec.structs.replace(record, loss=reason, lost_at=now, instances=keys)
@@ -331,7 +327,7 @@ class OutageTracker:
         since = self._records.pop(key).since
         self._needed_at.pop(key, None)
         if len(self._ended_at) < MAX_OUTAGES:
-            self._ended_at[key] = max(self._wall(), since)
+            self._ended_at[key] = max(self.wall(), since)
         self._notify(key)
 
     def _notify(self, key: ServiceKey) -> None:

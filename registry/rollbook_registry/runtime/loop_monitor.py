@@ -7,6 +7,7 @@ usually costs more than running it.
 
 import asyncio
 import contextlib
+import dataclasses
 import signal
 import threading
 import time
@@ -28,24 +29,20 @@ SLOW_STEP_LOG_INTERVAL: Final = 60.0
 _PACKAGE_DIRECTORY: Final = str(Path(__file__).parent.parent)
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class EventLoopMonitor:
     """Measures event loop lag and logs callbacks that block the loop for more than ``max_step`` seconds.
 
     The log includes the stack only if the loop runs in the main thread and the platform has ``setitimer``.
     """
 
-    def __init__(
-        self,
-        metrics: RuntimeMetrics,
-        *,
-        max_step: float,
-        on_check: Callable[[], None] = lambda: None,
-        collector_seconds: Callable[[], float] = lambda: 0.0,
-    ) -> None:
-        self._metrics = metrics
-        self._max_step = max_step
-        self._on_check = on_check
-        self._collector_seconds = collector_seconds
+    _metrics: RuntimeMetrics
+    _: dataclasses.KW_ONLY
+    max_step: float
+    on_check: Callable[[], None] = lambda: None
+    collector_seconds: Callable[[], float] = lambda: 0.0
+
+    def __post_init__(self) -> None:
         self._slow_frames = ""
         self._logged_at: float | None = None
         self._logged_seconds = 0.0
@@ -73,16 +70,16 @@ class EventLoopMonitor:
         while True:
             self._slow_frames = ""
             due = time.monotonic() + CHECK_PERIOD
-            cpu, collector = time.process_time(), self._collector_seconds()
+            cpu, collector = time.process_time(), self.collector_seconds()
             if self._can_trace:
-                signal.setitimer(signal.ITIMER_REAL, CHECK_PERIOD + self._max_step)
-            self._on_check()
+                signal.setitimer(signal.ITIMER_REAL, CHECK_PERIOD + self.max_step)
+            self.on_check()
             await asyncio.sleep(CHECK_PERIOD)
             late = max(0.0, time.monotonic() - due)
             self._metrics.record_loop_lag(late)
-            if late > self._max_step:
+            if late > self.max_step:
                 self._log_slow_step(
-                    late, cpu=time.process_time() - cpu, collector=self._collector_seconds() - collector
+                    late, cpu=time.process_time() - cpu, collector=self.collector_seconds() - collector
                 )
 
     def _on_alarm(self, _: int, frame: FrameType | None) -> None:

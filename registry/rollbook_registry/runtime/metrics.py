@@ -4,6 +4,7 @@ To keep cardinality bounded, no metric is labeled by instance or pod. The help t
 ``docs/reference/metrics.md``.
 """
 
+import dataclasses
 import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
@@ -37,20 +38,14 @@ class StaticCounter(Collector):
         yield family
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ScrapedGauge(Collector):
     """A labeled gauge whose values are computed at scrape time."""
 
-    def __init__(
-        self,
-        name: str,
-        help_text: str,
-        labels: tuple[str, ...],
-        read_values: Callable[[], Mapping[tuple[str, ...], float]],
-    ) -> None:
-        self._name = name
-        self._help_text = help_text
-        self._labels = labels
-        self._read_values = read_values
+    _name: str
+    _help_text: str
+    _labels: tuple[str, ...]
+    _read_values: Callable[[], Mapping[tuple[str, ...], float]]
 
     def collect(self) -> Iterable[Metric]:
         family = GaugeMetricFamily(self._name, self._help_text, labels=self._labels)

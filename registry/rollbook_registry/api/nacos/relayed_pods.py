@@ -1,5 +1,6 @@
 """Tracks the pods that connect through a sidecar's relay, and decides their namespaces and addresses."""
 
+import dataclasses
 from collections.abc import Callable
 from http import HTTPStatus
 from typing import Final, NamedTuple
@@ -154,6 +155,7 @@ class _Denial(NamedTuple):
     closed_namespace: str
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class RelayedPods:
     """Stores this replica's state for each relayed pod until the pod is gone.
 
@@ -162,19 +164,14 @@ class RelayedPods:
         recorded_since: The Unix time at which this replica started to record those connections.
     """
 
-    def __init__(
-        self,
-        index: NacosPodIndex,
-        access: ServiceAccess,
-        clock: Callable[[], float],
-        *,
-        recorded_since: float,
-    ) -> None:
-        self.index = index
-        self.access = access
-        self.recorded_since = recorded_since
+    index: NacosPodIndex
+    access: ServiceAccess
+    _clock: Callable[[], float]
+    _: dataclasses.KW_ONLY
+    recorded_since: float
+
+    def __post_init__(self) -> None:
         self.connected: set[str] = set()
-        self._clock = clock
         self._denials: dict[str, dict[str, _Denial]] = {}
         self._interrupted_periods: dict[str, str] = {}
         self._resolutions: dict[str, dict[str, Resolution]] = {}

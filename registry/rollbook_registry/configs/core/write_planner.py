@@ -5,6 +5,7 @@ effects. The writer can therefore discard a plan and request a new one when its 
 change.
 """
 
+import dataclasses
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -62,6 +63,7 @@ class WritePlan[T](NamedTuple):
     result: T
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ConfigPlanner:
     """Plans changes against the current state of the catalog.
 
@@ -70,18 +72,10 @@ class ConfigPlanner:
         max_bytes: The maximum total size of all content and history.
     """
 
-    def __init__(
-        self,
-        catalog: ConfigCatalog,
-        *,
-        wall: Callable[[], float],
-        max_configs: int,
-        max_bytes: int,
-    ) -> None:
-        self._catalog = catalog
-        self._wall = wall
-        self._max_configs = max_configs
-        self._max_bytes = max_bytes
+    _catalog: ConfigCatalog
+    _wall: Callable[[], float]
+    _max_configs: int
+    _max_bytes: int
 
     def plan_publication(
         self,

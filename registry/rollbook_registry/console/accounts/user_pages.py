@@ -1,5 +1,6 @@
 """The user list, and forms for managing users, changing passwords, and logging people out."""
 
+import dataclasses
 from typing import Any, Final, NamedTuple
 
 from aiohttp import web
@@ -67,22 +68,17 @@ class UsersView(NamedTuple):
     external_sessions: dict[str, int] | None
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class UserPages:
-    def __init__(
-        self,
-        logins: LoginService,
-        sessions: SessionService,
-        records: AuthRecords,
-        renderer: Renderer,
-        *,
-        has_single_sign_on: bool,
-    ) -> None:
-        self._sessions = sessions
-        self._has_single_sign_on = has_single_sign_on
-        self._logins = logins
-        self._users = logins.users
-        self._records = records
-        self._renderer = renderer
+    _logins: LoginService
+    _sessions: SessionService
+    _records: AuthRecords
+    _renderer: Renderer
+    _: dataclasses.KW_ONLY
+    has_single_sign_on: bool
+
+    def __post_init__(self) -> None:
+        self._users = self._logins.users
 
     def make_pages(self, actions: ActionPages) -> list[Page]:
         return [
@@ -102,7 +98,7 @@ class UserPages:
                 UserRow(user.username, user.global_admin, self._find_roles(user.username))
                 for user in self._users.list_users(by=viewer)
             ]
-        if self._has_single_sign_on and not find_refusal(lambda: check_can_end_sessions(viewer)):
+        if self.has_single_sign_on and not find_refusal(lambda: check_can_end_sessions(viewer)):
             sessions = self._sessions.list_external_sessions()
         view = UsersView(rows, sessions)
         return self._renderer.render_page("users.html", view, viewer=viewer, path=USERS_PATH)

@@ -10,6 +10,7 @@ Disk errors are logged and counted, and the save is retried.
 """
 
 import asyncio
+import dataclasses
 import functools
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -98,6 +99,7 @@ class LoadProblem(NamedTuple):
     detail: str
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class SnapshotManager:
     """Loads the catalog at startup, saves it periodically, and journals removals in between.
 
@@ -110,31 +112,20 @@ class SnapshotManager:
             peers. Saving is skipped until then, so that partial data does not replace the existing snapshot.
     """
 
-    def __init__(
-        self,
-        directory: Path,
-        *,
-        interval: float,
-        boot: str,
-        ordinal: int,
-        leases: Callable[[], Iterable[tuple[int, LeaseWrite]]],
-        pods: Callable[[], Iterable[PodRecord]],
-        wall: Callable[[], float],
-        positions: Callable[[], Mapping[int, tuple[str, int]]] = dict,
-        count_event: Callable[[SnapshotEvent], None] = lambda _: None,
-        is_catalog_complete: Callable[[], bool] = lambda: True,
-    ) -> None:
-        self._directory = directory
-        self._interval = interval
-        self._boot = boot
-        self._ordinal = ordinal
-        self._leases = leases
-        self._pods = pods
-        self._wall = wall
-        self._positions = positions
-        self._count_event = count_event
-        self._is_catalog_complete = is_catalog_complete
-        self._disk = SnapshotDirectory(directory)
+    _directory: Path
+    _: dataclasses.KW_ONLY
+    interval: float
+    boot: str
+    ordinal: int
+    leases: Callable[[], Iterable[tuple[int, LeaseWrite]]]
+    pods: Callable[[], Iterable[PodRecord]]
+    wall: Callable[[], float]
+    positions: Callable[[], Mapping[int, tuple[str, int]]] = dict
+    count_event: Callable[[SnapshotEvent], None] = lambda _: None
+    is_catalog_complete: Callable[[], bool] = lambda: True
+
+    def __post_init__(self) -> None:
+        self._disk = SnapshotDirectory(self._directory)
         # Use a single thread so that disk operations run in order, even if their callers are canceled.
         self._worker = ThreadPoolExecutor(1, thread_name_prefix="snapshots")
         self._journal_thread = DiskThread()
@@ -157,21 +148,21 @@ class SnapshotManager:
         """Load the saved state and start a new journal. Call this once, before any other method."""
         self._loop = asyncio.get_running_loop()
         self._journal_thread.start()
-        loaded = await self._run_in_disk_thread(lambda: self._disk.load_files(self._wall()))
+        loaded = await self._run_in_disk_thread(lambda: self._disk.load_files(self.wall()))
         for problem in loaded.problems:
-            self._count_event(problem.event)
+            self.count_event(problem.event)
             log.warning(problem.event.value, file=problem.file, reason=problem.reason, detail=problem.detail)
         self._begin_journal(loaded.next_generation)
         state = loaded.state
         header = state.header
-        self._count_event(SnapshotEvent.LOADED if header else SnapshotEvent.NO_SNAPSHOT)
+        self.count_event(SnapshotEvent.LOADED if header else SnapshotEvent.NO_SNAPSHOT)
         if header:
             self.saved_at = header.saved
             log.info(
                 "snapshot_loaded",
                 leases=len(state.writes),
                 pods=len(state.pods),
-                age=round(max(0.0, self._wall() - header.saved), 1),
+                age=round(max(0.0, self.wall() - header.saved), 1),
             )
         return state
 
@@ -206,7 +197,7 @@ class SnapshotManager:
         self._flushing = False
         if not (self._lease_removals or self._marked_pods):
             return
-        entry = JournalEntry(self._wall(), self._lease_removals, self._marked_pods)
+        entry = JournalEntry(self.wall(), self._lease_removals, self._marked_pods)
         self._lease_removals, self._marked_pods = [], []
         data = journal_format.encode_journal_entry(entry)
         try:
@@ -231,19 +222,19 @@ class SnapshotManager:
     async def save_snapshots_periodically(self) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            soonest = min(MIN_PAUSE, self._interval)
+            soonest = min(MIN_PAUSE, self.interval)
             await asyncio.sleep(soonest)
             await wait_for_event(
-                self._save_requested, snapshot_pause(self._save_duration, self._interval) - soonest
+                self._save_requested, snapshot_pause(self._save_duration, self.interval) - soonest
             )
             self._save_requested.clear()
-            if self._changed and self._is_catalog_complete():
+            if self._changed and self.is_catalog_complete():
                 started = loop.time()
                 try:
                     await self.save_snapshot()
                 except Exception:
                     # An unexpected error must not stop the registry, and the next attempt may succeed.
-                    self._count_event(SnapshotEvent.SAVE_FAILED)
+                    self.count_event(SnapshotEvent.SAVE_FAILED)
                     log.exception(SnapshotEvent.SAVE_FAILED.value)
                 self._save_duration = loop.time() - started
 
@@ -255,15 +246,15 @@ class SnapshotManager:
             self._begin_journal(self._generation + 1)
             self._changed = False
             header = SnapshotHeader(
-                saved=self._wall(),
-                boot=self._boot,
-                ordinal=self._ordinal,
+                saved=self.wall(),
+                boot=self.boot,
+                ordinal=self.ordinal,
                 generation=self._generation,
-                streams=dict(self._positions()),
+                streams=dict(self.positions()),
             )
             try:
                 self.size = await self._write_snapshot(
-                    snapshot_format.encode_snapshot(header, leases=self._leases(), pods=self._pods())
+                    snapshot_format.encode_snapshot(header, leases=self.leases(), pods=self.pods())
                 )
             except BaseException as error:
                 self._changed = True
@@ -274,14 +265,14 @@ class SnapshotManager:
             self._previous_journal_bytes = 0
             self._journal.limit = MAX_JOURNALS
             self.saved_at = header.saved
-            self._count_event(SnapshotEvent.SAVED)
+            self.count_event(SnapshotEvent.SAVED)
             self._record_recovery(SnapshotEvent.SAVE_FAILED)
             await self._run_in_disk_thread(lambda: self._disk.remove_old_journals(header.generation))
             return True
 
     async def close(self) -> None:
         """Save any remaining changes and stop the worker threads."""
-        if self._changed and self._is_catalog_complete():
+        if self._changed and self.is_catalog_complete():
             await self.save_snapshot()
         self.flush_journal()
         self._journal_thread.run_later(self._journal.close)
@@ -318,7 +309,7 @@ class SnapshotManager:
 
     def _record_failure(self, what: SnapshotEvent, error: OSError) -> None:
         """Count a failure, and log it unless it repeats the previous error."""
-        self._count_event(what)
+        self.count_event(what)
         reason = error.strerror or str(error)
         if self._logged_failures.get(what) != reason:
             self._logged_failures[what] = reason

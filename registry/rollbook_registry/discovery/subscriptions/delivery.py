@@ -12,6 +12,7 @@ Nacos clients receive full lists, which omit some instances. If such a list is t
 client has acknowledged, it is not sent, and the new version counts as acknowledged.
 """
 
+import dataclasses
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from typing import NamedTuple
@@ -51,6 +52,7 @@ class _ChangeDelivery(NamedTuple):
     subscriptions: Iterator[Subscription]
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ListDelivery:
     """Brings each subscription to the current version of its service.
 
@@ -61,28 +63,18 @@ class ListDelivery:
             that does not exist.
     """
 
-    def __init__(
-        self,
-        frames: ListFrames,
-        notices: NoticeQueue,
-        barriers: VersionBarriers[object],
-        rounds: PushRounds,
-        *,
-        get_service: Callable[[ServiceKey], Service | None],
-        clock: Callable[[], float],
-        on_acknowledged: Callable[[float], None],
-        on_coalesced: Callable[[int], None],
-        on_removal_acknowledged: Callable[[Subscription], None],
-    ) -> None:
-        self._frames = frames
-        self._notices = notices
-        self._barriers = barriers
-        self._rounds = rounds
-        self._get_service = get_service
-        self._clock = clock
-        self._on_acknowledged = on_acknowledged
-        self._on_coalesced = on_coalesced
-        self._on_removal_acknowledged = on_removal_acknowledged
+    _frames: ListFrames
+    _notices: NoticeQueue
+    _barriers: VersionBarriers[object]
+    _rounds: PushRounds
+    _: dataclasses.KW_ONLY
+    get_service: Callable[[ServiceKey], Service | None]
+    clock: Callable[[], float]
+    on_acknowledged: Callable[[float], None]
+    on_coalesced: Callable[[int], None]
+    on_removal_acknowledged: Callable[[Subscription], None]
+
+    def __post_init__(self) -> None:
         self._delivery: _ChangeDelivery | None = None
         self._large_lists = LargeListQueue(
             self._encode_large_list, self._send_large_list, abandon=self._start_ack_timeout
@@ -97,7 +89,7 @@ class ListDelivery:
         """Start or restart delivery from the list that the subscriber already has."""
         subscriber, key = subscription.subscriber, subscription.topic.key
         revision, digest = known_list
-        service = self._get_service(key)
+        service = self.get_service(key)
         if service is not None:
             service.start_change_log()
         subscription.hides_secrets = subscriber.hides_secrets(key)
@@ -124,7 +116,7 @@ class ListDelivery:
     def unchanged_list_frame(self, key: ServiceKey, subscriber: Subscriber) -> protocol.Current | None:
         """Return the frame that confirms a subscriber is up to date, or ``None`` if a list will follow."""
         subscription = subscriber.subscriptions.get(key)
-        service = self._get_service(key)
+        service = self.get_service(key)
         if subscription is None or subscription.sent_version != (service.version if service else 0):
             return None
         return self._frames.make_unchanged_frame(key, service, hides_secrets=subscription.hides_secrets)
@@ -135,7 +127,7 @@ class ListDelivery:
         Suppose that the last push contained list A, and the lookup returns a newer list B. If the service
         then changes back to A, that list must be pushed again, even though it matches the last push.
         """
-        subscription, service = subscriber.subscriptions.get(key), self._get_service(key)
+        subscription, service = subscriber.subscriptions.get(key), self.get_service(key)
         if subscription is not None and subscription.sent_version != (service.version if service else 0):
             subscription.sent_digest = None
 
@@ -160,7 +152,7 @@ class ListDelivery:
         is_sending = self._delivery is not None and self._delivery.topic is topic
         changed_at = self._rounds.remove_topic(topic)
         if changed_at is not None or is_sending:
-            self._send_change(topic, self._clock() if changed_at is None else changed_at, topic.subscriptions)
+            self._send_change(topic, self.clock() if changed_at is None else changed_at, topic.subscriptions)
 
     def send_changes(self, limit: int) -> None:
         """Deliver changes to up to ``limit`` subscriptions."""
@@ -182,7 +174,7 @@ class ListDelivery:
 
     def _send_change(self, topic: Topic, changed_at: float, subscriptions: Iterable[Subscription]) -> int:
         """Send or defer a change for each subscription, and return the number of subscriptions visited."""
-        service = self._get_service(topic.key)
+        service = self.get_service(topic.key)
         version = service.version if service else 0
         coalesced = checked = 0
         for subscription in subscriptions:
@@ -204,7 +196,7 @@ class ListDelivery:
             elif (data := self._next_list_frame(subscription, service, version)) is not None:
                 subscriber.send_frame(data)
         if coalesced:
-            self._on_coalesced(coalesced)
+            self.on_coalesced(coalesced)
         return checked
 
     def next_notice_frame(self, subscriber: Subscriber) -> bytes | None:
@@ -213,7 +205,7 @@ class ListDelivery:
         if notice is not Notice.LIST:
             return subscriber.encoding.encode_frame(make_unsubscribed_frame(subscriber, key, notice))
         subscription = subscriber.subscriptions[key]
-        service = self._get_service(key)
+        service = self.get_service(key)
         version = service.version if service else 0
         if subscription.sent_version in {version, QUEUED_VERSION}:
             return None
@@ -250,7 +242,7 @@ class ListDelivery:
             if data.digest == subscription.sent_digest and self._skip_push(subscription, version):
                 return False
             subscription.sent_digest = data.digest
-        now = self._clock()
+        now = self.clock()
         self._unacknowledged.setdefault(subscription, now)
         if subscription.changed_at is not None:  # An initial list is not part of a round.
             add_push_cost(subscription, data, now)
@@ -266,7 +258,7 @@ class ListDelivery:
 
     def _encode_large_list(self, subscription: Subscription) -> Steps[tuple[int, bytes]]:
         topic, subscriber = subscription.topic, subscription.subscriber
-        service, subprotocol = self._get_service(topic.key), subscriber.find_encoding(topic.key).subprotocol
+        service, subprotocol = self.get_service(topic.key), subscriber.find_encoding(topic.key).subprotocol
         return self._frames.encode_large_list(
             topic,
             topic.key,
@@ -283,14 +275,14 @@ class ListDelivery:
             self._notices.queue_notice(subscriber, subscription.topic.key, Notice.LIST)
             return
         # A private instance may have been registered while the subscription was queued.
-        service = self._get_service(subscription.topic.key)
+        service = self.get_service(subscription.topic.key)
         if service is not None and service.private:
             data = subscriber.encode_private_push(service.key, self._frames.format_revision(version)) or data
         if self._prepare_push(subscription, version, data):
             subscriber.send_frame(data)
 
     def _start_ack_timeout(self, subscription: Subscription) -> None:
-        self._unacknowledged.setdefault(subscription, self._clock())
+        self._unacknowledged.setdefault(subscription, self.clock())
 
     # --- acknowledgments -------------------------------------------------------------------------------
 
@@ -312,7 +304,7 @@ class ListDelivery:
             return
         self._unacknowledged.pop(subscription, None)
         if subscription.changed_at is not None:
-            self._on_acknowledged(self._clock() - subscription.changed_at)
+            self.on_acknowledged(self.clock() - subscription.changed_at)
             subscription.changed_at = None
         self._confirm_version(subscription, version)
 
@@ -320,7 +312,7 @@ class ListDelivery:
         subscription.acked_version = version
         self._barriers.acknowledge_version(subscription, version)
         topic = subscription.topic
-        service = self._get_service(topic.key)
+        service = self.get_service(topic.key)
         pending_at, subscription.pending_at = subscription.pending_at, None
         if (service.version if service else 0) != version:
             subscription.changed_at = pending_at
@@ -330,11 +322,11 @@ class ListDelivery:
             elif pending_at is not None:
                 self._rounds.forbid_extension(topic)  # The round that it has missed may have been urgent.
         elif service is None:
-            self._on_removal_acknowledged(subscription)
+            self.on_removal_acknowledged(subscription)
 
     def overdue_acknowledgements(self, seconds: float) -> Iterator[tuple[Subscriber, ServiceKey, float]]:
         """Yield the subscriber, service, and send time of each frame still in flight after ``seconds``."""
-        before = self._clock() - seconds
+        before = self.clock() - seconds
         for subscription, sent_at in self._unacknowledged.items():
             if sent_at > before:
                 return

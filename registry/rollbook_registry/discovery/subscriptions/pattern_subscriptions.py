@@ -5,6 +5,7 @@ there is room again. `pattern_cpu_budget` spreads the matching over several even
 a lot of it, so services and subscribers can come and go at every ``yield`` in this module.
 """
 
+import dataclasses
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 
@@ -30,27 +31,20 @@ from rollbook_registry.discovery.subscriptions.subscription_table import Subscri
 from rollbook_registry.naming.model.services import Service
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class PatternSubscriptions:
     """The patterns of all subscribers. Starts and ends the subscriptions to the services that match them."""
 
-    def __init__(
-        self,
-        table: SubscriptionTable,
-        notices: NoticeQueue,
-        restricted: RestrictedSubscribers,
-        pattern_work: PatternWork,
-        *,
-        get_service: Callable[[ServiceKey], Service | None],
-        services_in: Callable[[str], Iterable[Service]],
-        clock: Callable[[], float],
-    ) -> None:
-        self._table = table
-        self._notices = notices
-        self._restricted = restricted
-        self._pattern_work = pattern_work
-        self._get_service = get_service
-        self._services_in = services_in
-        self._clock = clock
+    _table: SubscriptionTable
+    _notices: NoticeQueue
+    _restricted: RestrictedSubscribers
+    _pattern_work: PatternWork
+    _: dataclasses.KW_ONLY
+    get_service: Callable[[ServiceKey], Service | None]
+    services_in: Callable[[str], Iterable[Service]]
+    clock: Callable[[], float]
+
+    def __post_init__(self) -> None:
         self._patterns: dict[str, dict[Pattern, dict[Subscriber, None]]] = {}
         """The subscribers to each pattern, grouped by namespace."""
         self._new_services: deque[ServiceKey] = deque()
@@ -82,7 +76,7 @@ class PatternSubscriptions:
         if spend(1):
             yield
         # Skip services at version 0, which have settings but have never had instances.
-        unchecked = [s.key for s in self._services_in(pattern.namespace) if s.version]
+        unchecked = [s.key for s in self.services_in(pattern.namespace) if s.version]
         found: list[ServiceKey] = []
         scan = object()
         self._scans[scan] = pattern.namespace, unchecked
@@ -225,14 +219,14 @@ class PatternSubscriptions:
                     yield
                 if (
                     subscriber not in patterns.get(pattern, ())
-                    or self._get_service(key) is None
+                    or self.get_service(key) is None
                     or not subscriber.admit_match(key)
                 ):
                     continue
                 if not subscriber.has_room_for(key):
                     self._omit_service(subscriber, key)
                 elif key not in subscriber.subscriptions:
-                    self._table.start_subscription(subscriber, key, NO_LIST).changed_at = self._clock()
+                    self._table.start_subscription(subscriber, key, NO_LIST).changed_at = self.clock()
 
     # --- omitted services ------------------------------------------------------------------------------
 
@@ -263,7 +257,7 @@ class PatternSubscriptions:
 
     def _refill_from_pattern(self, subscriber: Subscriber, pattern: Pattern) -> Steps[None]:
         for key in (yield from self.find_matching_services(pattern)):
-            if key in subscriber.subscriptions or self._get_service(key) is None:
+            if key in subscriber.subscriptions or self.get_service(key) is None:
                 continue
             if self._pattern_work.spend(SUBSCRIPTION_COST):
                 yield

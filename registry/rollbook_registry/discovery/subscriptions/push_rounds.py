@@ -11,6 +11,7 @@ The cost is estimated from the number and size of the pushes. Measuring it would
 which cost as much as the pushes, and a stalled process would make a small service look expensive.
 """
 
+import dataclasses
 from collections.abc import Callable
 from functools import partial
 from typing import Final
@@ -33,6 +34,7 @@ MAX_EXTENDED_SECONDS: Final = 1.25
 _SECONDS_PER_BYTE: Final = 2e-9
 
 
+@dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class PushRounds:
     """The topics whose changes are waiting for a round, each with the time of its oldest such change.
 
@@ -42,20 +44,13 @@ class PushRounds:
         request_flush: Arranges for a call to :meth:`start_round`.
     """
 
-    def __init__(
-        self,
-        *,
-        get_service: Callable[[ServiceKey], Service | None],
-        awaits_callers: Callable[[str], bool],
-        clock: Callable[[], float],
-        call_later: Callable[[float, Callable[[], None]], object],
-        request_flush: Callable[[], None],
-    ) -> None:
-        self._get_service = get_service
-        self._awaits_callers = awaits_callers
-        self._clock = clock
-        self._call_later = call_later
-        self._request_flush = request_flush
+    get_service: Callable[[ServiceKey], Service | None]
+    awaits_callers: Callable[[str], bool]
+    clock: Callable[[], float]
+    call_later: Callable[[float, Callable[[], None]], object]
+    request_flush: Callable[[], None]
+
+    def __post_init__(self) -> None:
         self._queued: dict[Topic, float] = {}
         self._paused: dict[Topic, float] = {}
 
@@ -68,7 +63,7 @@ class PushRounds:
 
     def add_change(self, topic: Topic, change: ServiceChanged) -> None:
         if topic not in self:
-            self._queued[topic] = self._clock()
+            self._queued[topic] = self.clock()
         if topic.known_instances is not None and not self._is_harmless(change, topic.known_instances):
             self.forbid_extension(topic)
 
@@ -78,7 +73,7 @@ class PushRounds:
             return False  # A setting has changed, or the callers have no instance to call.
         for new in change.put:
             old = known.get(new.key)
-            if old and old.alive == new.alive and not new.enabled and self._awaits_callers(new.ip):
+            if old and old.alive == new.alive and not new.enabled and self.awaits_callers(new.ip):
                 continue  # Keep the old instance, so that it counts as a loss if the pod stops too early.
             if old and new != msgspec.structs.replace(old, healthy=True, ready=True, alive=True):
                 return False
@@ -88,8 +83,8 @@ class PushRounds:
     def forbid_extension(self, topic: Topic) -> None:
         """Start the topic's next round as soon as its normal pause has ended."""
         if topic.known_instances is not None and topic in self._paused:
-            remaining = max(0.0, topic.pause_ends_at - self._clock())
-            self._call_later(remaining, partial(self._end_pause, topic, self._paused[topic]))
+            remaining = max(0.0, topic.pause_ends_at - self.clock())
+            self.call_later(remaining, partial(self._end_pause, topic, self._paused[topic]))
         topic.known_instances = None
 
     def remove_topic(self, topic: Topic) -> float | None:
@@ -102,23 +97,23 @@ class PushRounds:
             topic = next(iter(self._queued))
             changed_at = self._queued.pop(topic)
             pause = min(MAX_PAUSE_SECONDS, PAUSE_FACTOR * topic.round_seconds)
-            remaining = topic.last_push_at + pause - self._clock()
+            remaining = topic.last_push_at + pause - self.clock()
             if topic.round_seconds < EXPENSIVE_ROUND_SECONDS or remaining <= 0:
-                service = self._get_service(topic.key) if topic.pause_ends_at else None
+                service = self.get_service(topic.key) if topic.pause_ends_at else None
                 topic.known_instances = service.instances.copy() if service else None
                 topic.round_seconds = topic.pause_ends_at = 0.0
                 return topic, changed_at
             self._paused[topic], topic.pause_ends_at = changed_at, topic.last_push_at + pause
             limit = MAX_PAUSE_SECONDS if topic.known_instances is None else MAX_EXTENDED_SECONDS
             extension = pause * (limit / MAX_PAUSE_SECONDS - 1)
-            self._call_later(remaining + extension, partial(self._end_pause, topic, changed_at))
+            self.call_later(remaining + extension, partial(self._end_pause, topic, changed_at))
         return None
 
     def _end_pause(self, topic: Topic, changed_at: float) -> None:
         if self._paused.get(topic) == changed_at:  # Otherwise, this timer's pause has ended early.
             topic.round_seconds = 0.0  # A late push to a slow subscriber must not extend the pause.
             self._queued[topic] = self._paused.pop(topic)
-            self._request_flush()
+            self.request_flush()
 
 
 def add_push_cost(subscription: Subscription, data: bytes, now: float) -> None:

@@ -1,5 +1,6 @@
 """Reports on which clients subscribe to a service and whether they are up to date."""
 
+import dataclasses
 import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -75,25 +76,19 @@ class SubscriberReport(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=
     has_more_shares: bool = False
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class SubscriberReporter:
     """Describes the subscriptions in ``topics`` together with the UDP subscriptions."""
 
-    def __init__(
-        self,
-        topics: Mapping[ServiceKey, Topic],
-        *,
-        describe_udp_subscriptions: Callable[[ServiceKey | None, str], Iterable[ClientSubscription]],
-        get_service: Callable[[ServiceKey], Service | None],
-        clock: Callable[[], float],
-    ) -> None:
-        self._topics = topics
-        self._describe_udp_subscriptions = describe_udp_subscriptions
-        self._get_service = get_service
-        self._clock = clock
+    _topics: Mapping[ServiceKey, Topic]
+    _: dataclasses.KW_ONLY
+    describe_udp_subscriptions: Callable[[ServiceKey | None, str], Iterable[ClientSubscription]]
+    get_service: Callable[[ServiceKey], Service | None]
+    clock: Callable[[], float]
 
     def describe_subscribers(self, key: ServiceKey, limit: int) -> SubscriberReport:
         """Summarize a service's subscribers, listing at most ``limit`` of them individually."""
-        others = (subscription.progress for subscription in self._describe_udp_subscriptions(key, ""))
+        others = (subscription.progress for subscription in self.describe_udp_subscriptions(key, ""))
         report = summarize_subscribers([*self._iterate_progress(key), *others], limit)
         found = list(self._iterate_split_callers(key))
         listed = heapq.nsmallest(limit, found, key=lambda c: (c.support == UNKNOWN_SUPPORT, c.name, c.ip))
@@ -111,7 +106,7 @@ class SubscriberReporter:
 
         Pattern subscribers and long polls only observe the service, and a laptop may call its own instance.
         """
-        topic, service = self._topics.get(key), self._get_service(key)
+        topic, service = self._topics.get(key), self.get_service(key)
         named = (
             [s.subscriber for s in topic.subscriptions if s.by_name and s.subscriber.is_caller]
             if topic
@@ -119,7 +114,7 @@ class SubscriberReporter:
         )
         if service is not None and service.private:
             named = [each for each in named if each.encode_private_push(key, "") is None]
-        return len(named) + sum(not each.is_private for each in self._describe_udp_subscriptions(key, ""))
+        return len(named) + sum(not each.is_private for each in self.describe_udp_subscriptions(key, ""))
 
     def iterate_callers(self, key: ServiceKey) -> Iterator[Iterable[ServiceKey]]:
         """Yield the services that each caller has registered. Subscriptions can change between the items."""
@@ -127,7 +122,7 @@ class SubscriberReporter:
         for each in list(topic.subscriptions) if topic else ():
             if each.by_name and each.subscriber.subscriptions.get(key) is each and each.subscriber.is_caller:
                 yield each.subscriber.list_registered_services()
-        yield from [each.progress.registers for each in self._describe_udp_subscriptions(key, "")]
+        yield from [each.progress.registers for each in self.describe_udp_subscriptions(key, "")]
 
     def list_client_subscriptions(self, ip: str, limit: int) -> list[ClientSubscription]:
         """Return up to ``limit`` subscriptions held by clients at the given IP address."""
@@ -140,7 +135,7 @@ class SubscriberReporter:
             if subscriber.describe_client()[1] == ip
             for subscription in subscriber.subscriptions.values()
         ]
-        found += self._describe_udp_subscriptions(None, ip)
+        found += self.describe_udp_subscriptions(None, ip)
         return sorted(found, key=lambda subscription: subscription.service)[:limit]
 
     def list_dependencies(self, key: ServiceKey) -> list[ServiceKey]:
@@ -159,11 +154,11 @@ class SubscriberReporter:
         # A UDP subscriber has no connection that links its subscriptions to its registrations. It subscribes
         # with the same address that it registers, so look for subscriptions at the addresses of the service's
         # instances.
-        service = self._get_service(key)
+        service = self.get_service(key)
         addresses = (
             {instance.ip for instance in islice(service.instances.values(), _UDP_SAMPLE)} if service else ()
         )
-        udp = (each for ip in addresses for each in self._describe_udp_subscriptions(None, ip))
+        udp = (each for ip in addresses for each in self.describe_udp_subscriptions(None, ip))
         return list(found.union(each.service for each in udp if key in each.progress.registers))
 
     def _iterate_split_callers(self, key: ServiceKey) -> Iterator[SplitCaller]:
@@ -172,14 +167,14 @@ class SubscriberReporter:
             if (support := subscription.subscriber.describe_split_support(key)) != FULL_SUPPORT:
                 name, ip = subscription.subscriber.describe_client()
                 yield SplitCaller(name=name, ip=ip, support=support)
-        for udp in self._describe_udp_subscriptions(key, ""):
+        for udp in self.describe_udp_subscriptions(key, ""):
             if udp.split_support != FULL_SUPPORT:
                 yield SplitCaller(name=udp.progress.name, ip=udp.progress.ip, support=udp.split_support)
 
     def _iterate_shares(self, key: ServiceKey) -> Iterator[CallerShare | None]:
         topic = self._topics.get(key)
         yield from (each.subscriber.describe_share(key) for each in (topic.subscriptions if topic else ()))
-        yield from (each.share for each in self._describe_udp_subscriptions(key, ""))
+        yield from (each.share for each in self.describe_udp_subscriptions(key, ""))
 
     def _iterate_progress(self, key: ServiceKey) -> Iterator[SubscriberProgress]:
         topic = self._topics.get(key)
@@ -187,7 +182,7 @@ class SubscriberReporter:
             yield self._describe_progress(subscription)
 
     def _describe_progress(self, subscription: Subscription) -> SubscriberProgress:
-        subscriber, service = subscription.subscriber, self._get_service(subscription.topic.key)
+        subscriber, service = subscription.subscriber, self.get_service(subscription.topic.key)
         name, ip = subscriber.describe_client()
         is_current = subscription.acked_version == (service.version if service else 0)
         changed_at = subscription.changed_at
@@ -197,7 +192,7 @@ class SubscriberReporter:
             registers=sorted(set(subscriber.list_registered_services())),
             transport=subscriber.transport,
             has_current_list=is_current,
-            waiting_for=0.0 if is_current or changed_at is None else self._clock() - changed_at,
+            waiting_for=0.0 if is_current or changed_at is None else self.clock() - changed_at,
         )
 
 
