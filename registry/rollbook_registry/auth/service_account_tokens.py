@@ -9,6 +9,7 @@ hash of the token.
 """
 
 import asyncio
+import dataclasses
 import hashlib
 import time
 from collections import OrderedDict
@@ -70,23 +71,18 @@ def _hash_token(token: str) -> bytes:
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class ServiceAccountAuthenticator:
-    def __init__(
-        self,
-        api: ApiServerClient,
-        *,
-        audience: str,
-        accounts: PrivilegedAccounts,
-        wall: Callable[[], float],
-        clock: Callable[[], float] = time.monotonic,
-        storage: ByteStorage | None = None,
-    ) -> None:
-        self._api = api
-        self._audience = audience
-        self._accounts = accounts
-        self._wall = wall
-        self._clock = clock
-        self._keys = IssuerKeys(api, storage, clock=clock)
+    _api: ApiServerClient
+    _: dataclasses.KW_ONLY
+    audience: str
+    accounts: PrivilegedAccounts
+    wall: Callable[[], float]
+    clock: Callable[[], float] = time.monotonic
+    storage: ByteStorage | None = None
+
+    def __post_init__(self) -> None:
+        self._keys = IssuerKeys(self._api, self.storage, clock=self.clock)
         self._identities: OrderedDict[bytes, ClientIdentity] = OrderedDict()
         self._rejections: OrderedDict[bytes, tuple[str, float]] = OrderedDict()
         self._pending_reviews = 0
@@ -107,7 +103,7 @@ class ServiceAccountAuthenticator:
     def find_cached_identity(self, token: str) -> ClientIdentity | None:
         hashed = _hash_token(token)
         known = self._identities.get(hashed)
-        if known is None or (known.expires and self._wall() >= known.expires + CLOCK_LEEWAY):
+        if known is None or (known.expires and self.wall() >= known.expires + CLOCK_LEEWAY):
             return None
         self._identities.move_to_end(hashed)
         return known
@@ -125,7 +121,7 @@ class ServiceAccountAuthenticator:
                 token,
                 key,
                 algorithms=_ALGORITHMS,
-                audience=self._audience,
+                audience=self.audience,
                 leeway=CLOCK_LEEWAY,
                 options={"require": ["exp", "iss", "aud", "sub"]},
             )
@@ -142,12 +138,12 @@ class ServiceAccountAuthenticator:
                 identity = await self._review_token(token)
                 await self._keys.add_issuer(issuer)
                 return identity
-        return make_identity_from_claims(claims, self._accounts)
+        return make_identity_from_claims(claims, self.accounts)
 
     async def _review_token(self, token: str) -> ClientIdentity:
         hashed = _hash_token(token)
         why, until = self._rejections.get(hashed, ("", 0.0))
-        if why and self._clock() < until:
+        if why and self.clock() < until:
             raise _make_rejected_token_error(why)
         if self._pending_reviews >= MAX_CONCURRENT_REVIEWS:
             raise Problem(
@@ -159,10 +155,10 @@ class ServiceAccountAuthenticator:
             status = await self._request_token_review(token)
         finally:
             self._pending_reviews -= 1
-        if not status.get("authenticated") or self._audience not in status.get("audiences", []):
+        if not status.get("authenticated") or self.audience not in status.get("audiences", []):
             # Truncate the error, because it is cached and can quote long parts of the token.
             why = (status.get("error") or "the Kubernetes API server did not accept it")[:MAX_REASON_LENGTH]
-            self._rejections[hashed] = why, self._clock() + REJECTION_TTL
+            self._rejections[hashed] = why, self.clock() + REJECTION_TTL
             self._rejections.move_to_end(hashed)
             if len(self._rejections) > IDENTITY_CACHE_SIZE:
                 self._rejections.popitem(last=False)
@@ -170,14 +166,14 @@ class ServiceAccountAuthenticator:
         # Skipping verification is safe here, because the API server has just validated the token.
         claims = jwt.decode(token, options={"verify_signature": False})
         return make_identity_from_token_review(
-            status, expires=float(claims.get("exp", 0)), accounts=self._accounts
+            status, expires=float(claims.get("exp", 0)), accounts=self.accounts
         )
 
     async def _request_token_review(self, token: str) -> dict[str, Any]:
         body = {
             "apiVersion": "authentication.k8s.io/v1",
             "kind": "TokenReview",
-            "spec": {"token": token, "audiences": [self._audience]},
+            "spec": {"token": token, "audiences": [self.audience]},
         }
         try:
             answer = await self._api.post(

@@ -1,6 +1,7 @@
 """Creates, changes, lists, and deletes users. For the first user, see `first_administrator`."""
 
 import asyncio
+import dataclasses
 from collections.abc import Callable, Coroutine
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -35,32 +36,27 @@ class ListedUser(NamedTuple):
     global_admin: bool
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class UserService:
     """Manages the user records on behalf of a client, whose permissions it checks."""
 
-    def __init__(
-        self,
-        records: AuthRecords,
-        record_service: RecordService,
-        password_checker: PasswordChecker,
-        *,
-        random: Callable[[int], bytes],
-        login_required: bool,
-        accepts_users: bool,
-        has_configs: Callable[[], bool],
-    ) -> None:
-        self.accepts_users = accepts_users
-        self._records = records
-        self._record_service = record_service
-        self._password_checker = password_checker
-        self._random = random
+    _records: AuthRecords
+    _record_service: RecordService
+    _password_checker: PasswordChecker
+    _: dataclasses.KW_ONLY
+    random: Callable[[int], bytes]
+    login_required: bool
+    accepts_users: bool
+    has_configs: Callable[[], bool]
+
+    def __post_init__(self) -> None:
         self._user_lock = asyncio.Lock()
         self.first_administrator = FirstAdministrator(
-            records,
+            self._records,
             self._password_checker,
-            random=random,
-            login_required=login_required,
-            has_configs=has_configs,
+            random=self.random,
+            login_required=self.login_required,
+            has_configs=self.has_configs,
             has_no_users=self.has_no_users,
             lacks_administrator=self._lacks_administrator,
             create_first_user=lambda name, password: self._run_user_change(
@@ -255,7 +251,7 @@ class UserService:
                 hashed = known.password
             else:
                 hashed = await hasher.hash_password(password)
-        return User(password=hashed, series=self._random(password_rules.SERIES_BYTES).hex(), admin=admin)
+        return User(password=hashed, series=self.random(password_rules.SERIES_BYTES).hex(), admin=admin)
 
     def _check_not_last_administrator(self, username: str, user: User) -> None:
         if user.admin and not any(

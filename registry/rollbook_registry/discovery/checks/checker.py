@@ -53,6 +53,7 @@ class _CheckedInstance:
     task: asyncio.Task[None] | None = None
 
 
+@dataclasses.dataclass(eq=False, repr=False, kw_only=True)
 class ActiveHealthChecker:
     """Checks each persistent instance at its configured interval.
 
@@ -70,30 +71,20 @@ class ActiveHealthChecker:
             failure and success thresholds must be reached to overturn it.
     """
 
-    def __init__(
-        self,
-        *,
-        default: Check,
-        probe: ProbeFunction,
-        report: Callable[[list[HealthVerdict]], None],
-        metrics: CheckMetrics,
-        clock: Callable[[], float],
-        rng: Callable[[], float],
-        concurrency: int = 100,
-        first_rate: float = 1000.0,
-        is_assigned: Callable[[EntryRef], bool] = lambda _: True,
-        known_verdict: Callable[[EntryRef], bool | None] = lambda _: None,
-    ) -> None:
-        self._default_check = default
-        self._probe = probe
-        self._report = report
-        self._metrics = metrics
-        self._clock = clock
-        self._concurrency = concurrency
-        self._is_assigned = is_assigned
-        self._known_verdict = known_verdict
+    default: Check
+    probe: ProbeFunction
+    report: Callable[[list[HealthVerdict]], None]
+    metrics: CheckMetrics
+    clock: Callable[[], float]
+    rng: Callable[[], float]
+    concurrency: int = 100
+    first_rate: float = 1000.0
+    is_assigned: Callable[[EntryRef], bool] = lambda _: True
+    known_verdict: Callable[[EntryRef], bool | None] = lambda _: None
+
+    def __post_init__(self) -> None:
         self._instances: dict[EntryRef, _CheckedInstance] = {}
-        self._schedule: CheckSchedule[EntryRef] = CheckSchedule(rng=rng, first_rate=first_rate)
+        self._schedule: CheckSchedule[EntryRef] = CheckSchedule(rng=self.rng, first_rate=self.first_rate)
         self._tasks: set[asyncio.Task[None]] = set()
         self._pending_verdicts: dict[EntryRef, HealthVerdict] = {}
         self._wakeup = asyncio.Event()
@@ -112,7 +103,7 @@ class ActiveHealthChecker:
         Changing the target discards the verdict and schedules an immediate check, whose result sets the new
         verdict. Changing only the interval, timeout or thresholds keeps the verdict.
         """
-        check = check or self._default_check
+        check = check or self.default
         port = check.port or entry.port
         # Dubbo consumers register with port 0, so there is nothing to probe.
         kind = "none" if port == NO_PORT else check.type
@@ -121,15 +112,15 @@ class ActiveHealthChecker:
         if known is not None and known.target == target:
             before, known.check = known.check, check
             if known.assigned and kind != "none" and before.interval != check.interval:
-                self._schedule.change_interval(ref, check.interval, now=self._clock())
+                self._schedule.change_interval(ref, check.interval, now=self.clock())
                 self._wakeup.set()
             return
         if known is not None:
             self._stop_checks(known)
         self._instances[ref] = instance = _CheckedInstance(ref, check, target)
-        if self._is_assigned(ref):
+        if self.is_assigned(ref):
             # If the target has changed, the catalog's verdict applies to the old one and must be ignored.
-            self._begin_checks(instance, known=None if known is not None else self._known_verdict(ref))
+            self._begin_checks(instance, known=None if known is not None else self.known_verdict(ref))
 
     def remove_check(self, ref: EntryRef) -> None:
         instance = self._instances.pop(ref, None)
@@ -140,9 +131,9 @@ class ActiveHealthChecker:
         """Apply the current assignment, and return the instances that this replica stopped checking."""
         gone = []
         for ref, instance in self._instances.items():
-            owned = self._is_assigned(ref)
+            owned = self.is_assigned(ref)
             if owned and not instance.assigned:
-                self._begin_checks(instance, known=self._known_verdict(ref))
+                self._begin_checks(instance, known=self.known_verdict(ref))
             elif instance.assigned and not owned:
                 self._stop_checks(instance)
                 gone.append(ref)
@@ -168,11 +159,11 @@ class ActiveHealthChecker:
             limit has been reached.
         """
         self._report_verdicts()
-        now = self._clock()
-        for due in self._schedule.take_due_checks(now=now, limit=self._concurrency - len(self._tasks)):
+        now = self.clock()
+        for due in self._schedule.take_due_checks(now=now, limit=self.concurrency - len(self._tasks)):
             self._start_check(due, now)
         at = self._schedule.next_due_at()
-        if at is None or len(self._tasks) >= self._concurrency:
+        if at is None or len(self._tasks) >= self.concurrency:
             return None
         return max(0.0, at - now)
 
@@ -183,7 +174,7 @@ class ActiveHealthChecker:
             instance.evaluator.alive = True
             self._record_verdict(instance, VerdictReason.UNCHECKED, ProbeResult(ProbeOutcome.PASSED))
         else:
-            self._schedule.schedule_check(instance.ref, instance.check.interval, now=self._clock())
+            self._schedule.schedule_check(instance.ref, instance.check.interval, now=self.clock())
         self._wakeup.set()
 
     def _stop_checks(self, instance: _CheckedInstance) -> None:
@@ -197,7 +188,7 @@ class ActiveHealthChecker:
 
     def _start_check(self, due: DueCheck[EntryRef], now: float) -> None:
         instance = self._instances[due.key]
-        self._metrics.record_check_start(now - due.due_at)
+        self.metrics.record_check_start(now - due.due_at)
         task = asyncio.create_task(self._check_instance(instance))
         instance.task = task
         self._tasks.add(task)
@@ -208,21 +199,21 @@ class ActiveHealthChecker:
         self._wakeup.set()
 
     async def _check_instance(self, instance: _CheckedInstance) -> None:
-        started = self._clock()
+        started = self.clock()
         target, check = instance.target, instance.check
         try:
-            result = await self._probe(target, timeout=check.timeout)
+            result = await self.probe(target, timeout=check.timeout)
         except Exception as error:
             log.exception("check_broken", service=str(instance.ref.service_key), target=target.authority)
             result = ProbeResult(ProbeOutcome.OWN_FAULT, repr(error))
         if instance.task is not asyncio.current_task():
             return  # The check was removed, replaced or reassigned while the probe was running.
-        now = self._clock()
+        now = self.clock()
         instance.task = None
-        self._metrics.record_check_result(target.type, result.outcome, now - started)
+        self.metrics.record_check_result(target.type, result.outcome, now - started)
         missed = self._schedule.reschedule_check(instance.ref, now=now)
         if missed:
-            self._metrics.record_missed_checks(missed)
+            self.metrics.record_missed_checks(missed)
         # Read the thresholds again, because they may have changed while the probe was running.
         reason = instance.evaluator.evaluate_outcome(
             result.outcome, failures=instance.check.failures, successes=instance.check.successes
@@ -252,7 +243,7 @@ class ActiveHealthChecker:
             return
         verdicts = list(self._pending_verdicts.values())
         try:
-            self._report(verdicts)
+            self.report(verdicts)
         except Exception:
             log.exception("verdicts_not_taken", verdicts=len(verdicts))
         else:
@@ -261,6 +252,7 @@ class ActiveHealthChecker:
                     del self._pending_verdicts[verdict.ref]
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class UnverifiedInstanceChecker:
     """Probes pods without a sidecar over TCP while the operator, their only publisher, is down.
 
@@ -269,30 +261,25 @@ class UnverifiedInstanceChecker:
     because some network plugins reject blocked connections instead of dropping them.
     """
 
-    def __init__(
-        self,
-        unverified_instances: Callable[[], Mapping[EntryRef, Entry]],
-        *,
-        check: Check,
-        probe: ProbeFunction,
-        report: Callable[[dict[EntryRef, bool]], None],
-        metrics: CheckMetrics,
-        clock: Callable[[], float],
-        rng: Callable[[], float],
-    ) -> None:
-        self._unverified_instances = unverified_instances
-        self._check = check
-        self._probe = probe
-        self._report = report
+    _unverified_instances: Callable[[], Mapping[EntryRef, Entry]]
+    _: dataclasses.KW_ONLY
+    check: Check
+    probe: ProbeFunction
+    report: Callable[[dict[EntryRef, bool]], None]
+    metrics: CheckMetrics
+    clock: Callable[[], float]
+    rng: Callable[[], float]
+
+    def __post_init__(self) -> None:
         self._checked_refs: set[EntryRef] = set()
         self._reached_targets: set[ProbeTarget] = set()
         self._checker = ActiveHealthChecker(
-            default=check,
+            default=self.check,
             probe=self._probe_reachable_target,
             report=self._report_liveness,
-            metrics=metrics,
-            clock=clock,
-            rng=rng,
+            metrics=self.metrics,
+            clock=self.clock,
+            rng=self.rng,
         )
 
     async def run_unverified_checks(self) -> None:
@@ -307,13 +294,13 @@ class UnverifiedInstanceChecker:
         for ref in self._checked_refs - unverified.keys():
             self._checker.remove_check(ref)
         for ref in unverified.keys() - self._checked_refs:
-            self._checker.configure_check(ref, unverified[ref], self._check)
+            self._checker.configure_check(ref, unverified[ref], self.check)
         self._checked_refs = set(unverified)
         if not unverified:
             self._reached_targets.clear()
 
     async def _probe_reachable_target(self, target: ProbeTarget, *, timeout: float) -> ProbeResult:
-        result = await self._probe(target, timeout=timeout)
+        result = await self.probe(target, timeout=timeout)
         if result.outcome is ProbeOutcome.PASSED:
             self._reached_targets.add(target)
         elif target not in self._reached_targets:
@@ -323,4 +310,4 @@ class UnverifiedInstanceChecker:
         return result
 
     def _report_liveness(self, verdicts: list[HealthVerdict]) -> None:
-        self._report({verdict.ref: verdict.alive for verdict in verdicts})
+        self.report({verdict.ref: verdict.alive for verdict in verdicts})

@@ -77,7 +77,7 @@ class ListDelivery:
     def __post_init__(self) -> None:
         self._delivery: _ChangeDelivery | None = None
         self._large_lists = LargeListQueue(
-            self._encode_large_list, self._send_large_list, abandon=self._start_ack_timeout
+            self._encode_large_list, self._send_large_list, self._start_ack_timeout
         )
         self.restart_large_lists = self._large_lists.restart_batch
         self._unacknowledged: dict[Subscription, float] = {}

@@ -6,6 +6,7 @@ changed in the meantime, they catch up after they have acknowledged the frame, s
 the time cannot starve its subscribers.
 """
 
+import dataclasses
 from collections.abc import Callable
 
 from rollbook_common.program.pacing import run_slice
@@ -13,6 +14,7 @@ from rollbook_common.program.pausable_computations import Steps
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class LargeListQueue:
     """Serves the waiting subscriptions in order, one batch at a time.
 
@@ -22,15 +24,11 @@ class LargeListQueue:
         abandon: Receives each subscription that has lost its turn because of an unexpected exception.
     """
 
-    def __init__(
-        self,
-        encode: Callable[[Subscription], Steps[tuple[int, bytes]]],
-        send: Callable[[Subscription, int, bytes], None],
-        abandon: Callable[[Subscription], None],
-    ) -> None:
-        self._encode = encode
-        self._send = send
-        self._abandon = abandon
+    _encode: Callable[[Subscription], Steps[tuple[int, bytes]]]
+    _send: Callable[[Subscription, int, bytes], None]
+    _abandon: Callable[[Subscription], None]
+
+    def __post_init__(self) -> None:
         self._waiting: dict[Subscription, None] = {}
         self._batch: dict[Subscription, None] = {}
         self._steps: Steps[None] | None = None

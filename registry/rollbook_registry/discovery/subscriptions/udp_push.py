@@ -13,6 +13,7 @@ request can create a subscription, and only for its own source address. Each ack
 one push, and an unresponsive client receives only a limited number of retries.
 """
 
+import dataclasses
 import ipaddress
 from collections.abc import Callable, Collection, Hashable, Iterator
 from dataclasses import dataclass, field
@@ -126,6 +127,7 @@ class UdpSubscription:
     pending_at: float | None = None
 
 
+@dataclasses.dataclass(eq=False, repr=False)
 class UdpSubscriptions:
     """Tracks all UDP subscriptions and decides which datagrams are due.
 
@@ -140,26 +142,18 @@ class UdpSubscriptions:
             parse numbers as doubles.
     """
 
-    def __init__(
-        self,
-        encode: Callable[[ServiceKey, Any, int], bytes | None],
-        *,
-        digest_list: Callable[[ServiceKey, Any], int | None] = lambda *_: None,
-        clock: Callable[[], float],
-        schedule_send: Callable[[], None],
-        meter: UdpPushMeter,
-        on_oversized: Callable[[ServiceKey], None],
-        limits: UdpPushLimits,
-        first_token: int,
-    ) -> None:
-        self._encode = encode
-        self._digest_list = digest_list
-        self._clock = clock
-        self._schedule_send = schedule_send
-        self._meter = meter
-        self._on_oversized = on_oversized
-        self._limits = limits
-        self._last_token = first_token - 1
+    _encode: Callable[[ServiceKey, Any, int], bytes | None]
+    _: dataclasses.KW_ONLY
+    digest_list: Callable[[ServiceKey, Any], int | None] = lambda *_: None
+    clock: Callable[[], float]
+    schedule_send: Callable[[], None]
+    meter: UdpPushMeter
+    on_oversized: Callable[[ServiceKey], None]
+    limits: UdpPushLimits
+    first_token: int
+
+    def __post_init__(self) -> None:
+        self._last_token = self.first_token - 1
         self._cached_bytes = 0
         self._feeds: dict[ServiceKey, dict[Hashable, PushFeed]] = {}
         self._by_address: dict[str, int] = {}
@@ -187,7 +181,7 @@ class UdpSubscriptions:
     def get_waiting_time(self, subscription: UdpSubscription) -> float | None:
         """Return the age in seconds of the oldest unacknowledged change, or ``None`` if there is none."""
         if subscription in self._ready or subscription in self._in_flight_since:
-            return self._clock() - subscription.changed_at
+            return self.clock() - subscription.changed_at
         return None
 
     # --- subscriptions ---------------------------------------------------------------------------------
@@ -222,14 +216,14 @@ class UdpSubscriptions:
             subscription.needs_resend = True
         subscription.client_details, subscription.can_read = client_details, can_read
         self._last_requested_at.pop(subscription, None)
-        self._last_requested_at[subscription] = self._clock()
+        self._last_requested_at[subscription] = self.clock()
         if len(self._last_requested_at) == 1:
-            self._schedule_send()
+            self.schedule_send()
 
     def _check_push_address(self, text: str, port: int) -> str:
         if not MIN_PORT <= port <= MAX_PORT:
             raise bad_value("udp port", port, f"a port number between {MIN_PORT} and {MAX_PORT}")
-        version, loopback = self._limits.ip_version, self._limits.allows_loopback
+        version, loopback = self.limits.ip_version, self.limits.allows_loopback
         accepted = f"a unicast IPv{version} address" + ("" if loopback else " that is not a loopback address")
         try:
             address = ipaddress.ip_address(text)
@@ -247,7 +241,7 @@ class UdpSubscriptions:
         return str(address)
 
     def _check_subscription_limits(self, address: str) -> None:
-        limits = self._limits
+        limits = self.limits
         if self._by_address.get(address, 0) >= limits.max_per_address:
             raise over_limit(
                 f"{address} has reached the limit of {limits.max_per_address} UDP subscriptions per address",
@@ -284,36 +278,36 @@ class UdpSubscriptions:
         feeds = self._feeds.get(service)
         if feeds is None:
             return
-        now = self._clock()
+        now = self.clock()
         for feed in feeds.values():
             feed.is_current = False
             for subscription in feed.subscriptions.values():
                 if self._schedule_udp_push(subscription, now):
-                    self._meter.count_push_outcome(UdpPushOutcome.COALESCED)
-        self._schedule_send()
+                    self.meter.count_push_outcome(UdpPushOutcome.COALESCED)
+        self.schedule_send()
 
     def handle_udp_ack(self, address: str, port: int, token: int) -> None:
         subscription = self._by_token.get((address, port, token))
         if subscription is None:
-            self._meter.count_push_outcome(UdpPushOutcome.UNKNOWN)
+            self.meter.count_push_outcome(UdpPushOutcome.UNKNOWN)
             return
         subscription.unanswered_pushes = 0
         newest = next(reversed(subscription.tokens))
         if token != newest:
             subscription.needs_resend = True
             # Resend only once per stale token, because the acknowledgment may be spoofed.
-            self._meter.count_push_outcome(UdpPushOutcome.STALE)
+            self.meter.count_push_outcome(UdpPushOutcome.STALE)
             del subscription.tokens[token], self._by_token[address, port, token]
-            self._schedule_udp_push(subscription, self._clock())
-            self._schedule_send()
+            self._schedule_udp_push(subscription, self.clock())
+            self.schedule_send()
         elif subscription in self._in_flight_since:
             subscription.acked_token = token
-            self._meter.count_push_outcome(UdpPushOutcome.ACKNOWLEDGED)
-            self._meter.observe_push_time(self._clock() - subscription.changed_at)
+            self.meter.count_push_outcome(UdpPushOutcome.ACKNOWLEDGED)
+            self.meter.observe_push_time(self.clock() - subscription.changed_at)
             del self._in_flight_since[subscription]
             if subscription.pending_at is not None:
                 self._schedule_udp_push(subscription, subscription.pending_at)
-                self._schedule_send()
+                self.schedule_send()
 
     def _schedule_udp_push(self, subscription: UdpSubscription, changed_at: float) -> bool:
         """Schedule a push, and return whether the change was coalesced with another one."""
@@ -331,7 +325,7 @@ class UdpSubscriptions:
 
     def take_due_datagrams(self) -> Iterator[Datagram]:
         """Yield the datagrams that are due. They are encoded lazily, so the caller can stop at any point."""
-        now = self._clock()
+        now = self.clock()
         self._expire_subscriptions(now)
         while self._ready:
             subscription = next(iter(self._ready))
@@ -347,10 +341,10 @@ class UdpSubscriptions:
                 continue
             subscription.acked_token, subscription.needs_resend = 0, False
             if feed.data is None:
-                self._meter.count_push_outcome(UdpPushOutcome.TOO_LARGE)
+                self.meter.count_push_outcome(UdpPushOutcome.TOO_LARGE)
                 continue
             self._remember_token(subscription, feed.token)
-            self._meter.count_push_outcome(
+            self.meter.count_push_outcome(
                 UdpPushOutcome.REPEATED if subscription.unanswered_pushes else UdpPushOutcome.SENT
             )
             subscription.unanswered_pushes += 1
@@ -360,26 +354,26 @@ class UdpSubscriptions:
     def next_send_at(self) -> float | None:
         """Return the time of the next push, retry, or expiry, or ``None`` if nothing is scheduled."""
         if self._ready:
-            return self._clock()
+            return self.clock()
         due = []
         if self._in_flight_since:
-            due.append(next(iter(self._in_flight_since.values())) + self._limits.retry_interval)
+            due.append(next(iter(self._in_flight_since.values())) + self.limits.retry_interval)
         if self._last_requested_at:
-            due.append(next(iter(self._last_requested_at.values())) + self._limits.time_to_live)
+            due.append(next(iter(self._last_requested_at.values())) + self.limits.time_to_live)
         return min(due, default=None)
 
     def _expire_subscriptions(self, now: float) -> None:
         while self._last_requested_at:
             subscription, since = next(iter(self._last_requested_at.items()))
-            if since + self._limits.time_to_live > now:
+            if since + self.limits.time_to_live > now:
                 break
             self._remove_subscription(subscription)
         while self._in_flight_since:
             subscription, since = next(iter(self._in_flight_since.items()))
-            if since + self._limits.retry_interval > now:
+            if since + self.limits.retry_interval > now:
                 break
-            if subscription.unanswered_pushes >= self._limits.max_attempts:
-                self._meter.count_push_outcome(UdpPushOutcome.FORGOTTEN)
+            if subscription.unanswered_pushes >= self.limits.max_attempts:
+                self.meter.count_push_outcome(UdpPushOutcome.FORGOTTEN)
                 self._remove_subscription(subscription)
             else:
                 del self._in_flight_since[subscription]
@@ -389,7 +383,7 @@ class UdpSubscriptions:
         if self._cached_bytes > MAX_CACHED_BYTES:
             self._evict_datagrams()
         if not feed.is_current:  # an evicted list keeps its token, so that acknowledgments remain valid
-            digest = self._digest_list(feed.service, feed.query)
+            digest = self.digest_list(feed.service, feed.query)
             if digest is None or digest != feed.digest:
                 self._last_token += 1
                 feed.token, feed.digest = self._last_token, digest
@@ -398,7 +392,7 @@ class UdpSubscriptions:
         feed.is_current, feed.data = True, data if fits else None
         self._cached_bytes += len(feed.data or b"")
         if not (fits or feed.is_oversized):
-            self._on_oversized(feed.service)
+            self.on_oversized(feed.service)
         feed.is_oversized = not fits
 
     def _evict_datagrams(self) -> None:
