@@ -77,8 +77,8 @@ class NamespacePages:
             request.http, ApiCall("list_nacos_client_problems", {}), request.viewer
         )
         uses = msgspec.convert(report.value["namespace_uses"], list[NamespaceUse])
-        return self._renderer.render_page(
-            "namespaces.html", {"rows": rows, "uses": uses}, viewer=request.viewer, path=NAMESPACES_PATH
+        return self._renderer.render_for(
+            request, "namespaces.html", {"rows": rows, "uses": uses}, path=NAMESPACES_PATH
         )
 
     async def _find_readable(self, request: PageRequest) -> set[str]:

@@ -117,9 +117,8 @@ class TimelinePages:
             )
             failures = [f for f in report.failures if f.since < until and wanted.selects_service(f.key)]
             view = view._replace(timeline=timeline, failures=failures[:ROWS_PER_PAGE])
-        status = web.HTTPBadRequest.status_code if view.problem else web.HTTPOk.status_code
         return await self._renderer.render_large_page(
-            "timeline.html", view, viewer=request.viewer, path=TIMELINE_PATH, status=status
+            request, "timeline.html", view, path=TIMELINE_PATH, problem=view.problem
         )
 
     async def handle_undo(self, request: PageRequest) -> web.Response:
@@ -147,9 +146,8 @@ class TimelinePages:
             view = UndoView(burst, outcomes, token, list_excluded(values, outcomes), values, problem)
             view = await self._add_preview(request, view, versions)
             diff = [line for change in view.changes for line in change.lines]
-            status = problem.status if problem is not None else web.HTTPOk.status_code
             return await self._renderer.render_large_page(
-                "config_undo.html", view, diff=diff, viewer=request.viewer, path=TIMELINE_PATH, status=status
+                request, "config_undo.html", view, diff=diff, path=TIMELINE_PATH, problem=problem
             )
 
     async def _find_changes(self, request: PageRequest) -> list[TimelineEntry]:

@@ -118,7 +118,7 @@ class LoginPages:
         """Confirm a login that the viewer completed in a new tab in order to preserve a draft."""
         if request.viewer.role is Role.ANONYMOUS:
             raise web.HTTPSeeOther(make_login_url(request.http.path))
-        return self._renderer.render_page("logged_in.html", None, viewer=request.viewer, path=LOGIN_PATH)
+        return self._renderer.render_for(request, "logged_in.html", None, path=LOGIN_PATH)
 
     async def create_first_administrator(self, request: PageRequest) -> web.Response:
         form = await read_form(request.http)
@@ -168,7 +168,7 @@ class LoginPages:
             needs_no_login=viewer.role is Role.UNRESTRICTED,
             form_token=self._sessions.make_form_token(request.http),
         )
-        return self._renderer.render_page("account.html", view, viewer=viewer, path=ACCOUNT_PATH)
+        return self._renderer.render_for(request, "account.html", view, path=ACCOUNT_PATH)
 
     def render_same_site_redirect(self, request: PageRequest, path: str) -> web.Response:
         """Return a page that navigates to ``path``.
@@ -176,7 +176,7 @@ class LoginPages:
         After a cross-site link, browsers withhold ``SameSite=Strict`` cookies even across HTTP redirects.
         Navigating again from one of our own pages makes the browser send them.
         """
-        return self._renderer.render_page("continue.html", path, viewer=request.viewer, path=LOGIN_PATH)
+        return self._renderer.render_for(request, "continue.html", path, path=LOGIN_PATH)
 
     def render_login(
         self, request: PageRequest, path: str, *, username: str = "", problem: Problem | None = None
@@ -193,13 +193,7 @@ class LoginPages:
             ),
             form_token=self._sessions.make_form_token(request.http),
         )
-        return self._renderer.render_page(
-            "login.html",
-            view,
-            viewer=request.viewer,
-            path=LOGIN_PATH,
-            status=problem.status if problem is not None else web.HTTPOk.status_code,
-        )
+        return self._renderer.render_for(request, "login.html", view, path=LOGIN_PATH, problem=problem)
 
 
 def make_login_url(path: str) -> str:

@@ -99,14 +99,14 @@ class RolePages:
     async def show_roles(self, request: PageRequest) -> web.Response:
         refusal = find_refusal(lambda: self._roles.check_can_manage_roles(request.viewer))
         if refusal is not None and refusal.code == "conflict":
-            return self._renderer.render_page("roles.html", None, viewer=request.viewer, path=ROLES_PATH)
+            return self._renderer.render_for(request, "roles.html", None, path=ROLES_PATH)
         roles = await self._roles.list_roles(by=request.viewer)
         pages = paginate(len(roles), page=request.get_page_number(), size=ROLES_PER_PAGE)
         built_in = {
             name: describe_built_in(name) for name in BUILT_IN_ROLES if is_built_in(name, roles.get(name))
         }
         view = RoleListing(list(roles.items())[pages.slice()], pages, built_in, self._is_enforced)
-        return self._renderer.render_page("roles.html", view, viewer=request.viewer, path=ROLES_PATH)
+        return self._renderer.render_for(request, "roles.html", view, path=ROLES_PATH)
 
     async def open_new(self, _: PageRequest) -> Action:
         name = FormField(name="role", label=gettext("Name"), required=True, placeholder="orders-team")

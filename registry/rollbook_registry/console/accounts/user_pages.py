@@ -101,7 +101,7 @@ class UserPages:
         if self.has_single_sign_on and not find_refusal(lambda: check_can_end_sessions(viewer)):
             sessions = self._sessions.list_external_sessions()
         view = UsersView(rows, sessions)
-        return self._renderer.render_page("users.html", view, viewer=viewer, path=USERS_PATH)
+        return self._renderer.render_for(request, "users.html", view, path=USERS_PATH)
 
     async def open_new(self, request: PageRequest) -> Action:
         can_see_roles = not find_refusal(lambda: self._users.check_can_manage_users(request.viewer))

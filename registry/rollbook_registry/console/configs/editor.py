@@ -287,9 +287,7 @@ class ConfigEditor:
 
     async def _ask_for_name(self, request: PageRequest, problem: Problem | None = None) -> web.Response:
         view = {**request.http.query, "namespace": request.namespace, "problem": problem}
-        return self._context.renderer.render_page(
-            "config_new.html", view, viewer=request.viewer, path=request.http.path
-        )
+        return self._context.renderer.render_for(request, "config_new.html", view)
 
     async def open_editor(self, request: PageRequest) -> web.Response:
         """Open the editor with the current content, the pending proposal, or another namespace's content.
@@ -667,13 +665,12 @@ class ConfigEditor:
             is_promotion=bool(request.get_text("compared") or request.get_text("from_namespace")),
         )
         return await self._context.renderer.render_large_page(
+            request,
             "config_edit.html",
             view,
             diff=review.lines if review is not None else (),
-            viewer=request.viewer,
-            path=request.http.path,
-            status=problem.status if problem is not None else web.HTTPOk.status_code,
             content=values.get_raw("text").encode(),
+            problem=problem,
         )
 
 

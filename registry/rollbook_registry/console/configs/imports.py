@@ -362,12 +362,12 @@ class ConfigImport:
             problem=problem,
         )
         return await self._context.renderer.render_large_page(
+            request,
             "config_import.html",
             view,
             diff=[line for config in preview.configs for line in config.lines] if preview is not None else (),
-            viewer=request.viewer,
             path=CONFIGS_PATH,
-            status=problem.status if problem is not None else web.HTTPOk.status_code,
+            problem=problem,
         )
 
 

@@ -326,7 +326,7 @@ class ConfigPages:
             target=request.get_text("to"),
             problem=problem,
         )
-        return self._render(request, "configs.html", view)
+        return self._renderer.render_for(request, "configs.html", view)
 
     async def show_config(self, request: PageRequest) -> web.Response:
         key = get_config_key(request)
@@ -374,9 +374,7 @@ class ConfigPages:
             can_propose=self._center.access.can_access(request.viewer, key, PROPOSE),
             proposal=catalog.proposals.get(key),
         )
-        return await self._renderer.render_large_page(
-            "config.html", view, viewer=request.viewer, path=request.http.path, content=listing.content
-        )
+        return await self._renderer.render_large_page(request, "config.html", view, content=listing.content)
 
     async def _find_requested(self, request: PageRequest, variant: VersionKey) -> StoredConfig | None:
         if number := request.get_text("version"):
@@ -414,15 +412,13 @@ class ConfigPages:
             view = DiffView(other, key, *sides, lines, query, keys, can_promote, is_promotion, details)
             if request.get_text("selected") == "none":  # The editor has returned an empty selection.
                 view = view._replace(problem=Problem("bad_value", Phrase("select at least one difference")))
-            return await self._renderer.render_large_page(
-                "config_diff.html", view, diff=lines, viewer=request.viewer, path=request.http.path
-            )
+            return await self._renderer.render_large_page(request, "config_diff.html", view, diff=lines)
 
     async def _show_diff_form(self, request: PageRequest, problem: Problem) -> web.Response:
         key = get_config_key(request)
         query = {name: text for name in _DIFF_FIELDS if (text := request.get_text(name))}
         view = DiffView(key, key, "", "", [], query, None, can_promote=False, is_promotion=False)
-        return self._render(request, "config_diff.html", view._replace(problem=problem))
+        return self._renderer.render_for(request, "config_diff.html", view._replace(problem=problem))
 
     async def compare_namespaces(self, request: PageRequest) -> web.Response:
         self._center.check_enabled()
@@ -481,14 +477,11 @@ class ConfigPages:
                     view.keys[key] = await compare_keys(
                         self._center, source, target, limit=MAX_DIFFERENCES_PER_ROW, is_summary=True
                     )
-        return self._render(request, "config_compare.html", view)
+        return self._renderer.render_for(request, "config_compare.html", view)
 
     async def _authorize_reader(self, request: PageRequest, key: ConfigKey) -> None:
         self._center.check_enabled()
         await self._center.authorize(request.viewer, key, READ)
-
-    def _render(self, request: PageRequest, template: str, view: object) -> web.Response:
-        return self._renderer.render_page(template, view, viewer=request.viewer, path=request.http.path)
 
 
 def _make_filter(query: dict[str, str]) -> ConfigFilter:

@@ -129,7 +129,6 @@ class ProposalPages:
             form_token=self._context.sessions.make_form_token(request.http),
             problem=problem,
         )
-        status = problem.status if problem is not None else 200
         return await self._context.renderer.render_large_page(
-            "config_proposal.html", view, diff=lines, viewer=viewer, path=request.http.path, status=status
+            request, "config_proposal.html", view, diff=lines, problem=problem
         )

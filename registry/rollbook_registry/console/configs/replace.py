@@ -164,12 +164,12 @@ class ConfigReplacement:
 
     async def _render(self, request: PageRequest, view: ReplaceView) -> web.Response:
         return await self._context.renderer.render_large_page(
+            request,
             "config_replace.html",
             view,
             diff=[line for change in view.changes or () for line in change.lines],
-            viewer=request.viewer,
             path=CONFIGS_PATH,
-            status=view.problem.status if view.problem is not None else web.HTTPOk.status_code,
+            problem=view.problem,
         )
 
 

@@ -184,13 +184,11 @@ class ActionPages:
             is_outdated=is_outdated,
             conflicts=conflicts,
         )
-        viewer, path = request.viewer, request.http.path
-        status = problem.status if problem is not None else web.HTTPOk.status_code
         if action.difference:
             return await self._renderer.render_large_page(
-                "action.html", view, diff=action.difference, viewer=viewer, path=path, status=status
+                request, "action.html", view, diff=action.difference, problem=problem
             )
-        return self._renderer.render_page("action.html", view, viewer=viewer, path=path, status=status)
+        return self._renderer.render_for(request, "action.html", view, problem=problem)
 
     def _format_command(self, request: PageRequest, action: Action, values: FormValues) -> str:
         try:

@@ -200,8 +200,30 @@ class Renderer:
             headers=SECURITY_HEADERS | {"Cache-Control": "no-store"},
         )
 
+    def render_for(
+        self,
+        request: PageRequest,
+        template: str,
+        view: object,
+        *,
+        path: str = "",
+        problem: Problem | None = None,
+        content: bytes = b"",
+    ) -> web.Response:
+        """Render a page with the status of ``problem``. ``path`` defaults to the request's path."""
+        path, status = path or request.http.path, problem.status if problem is not None else 200
+        return self.render_page(
+            template, view, viewer=request.viewer, path=path, status=status, content=content
+        )
+
     async def render_large_page(
-        self, template: str, view: object, *, diff: Iterable[DiffLine] = (), **options: Any
+        self,
+        request: PageRequest,
+        template: str,
+        view: object,
+        *,
+        diff: Iterable[DiffLine] = (),
+        **options: Any,
     ) -> web.Response:
         """Call `render_page` in a thread, because thousands of lines would block the event loop.
 
@@ -210,7 +232,9 @@ class Renderer:
         """
         context = copy_context()
         size = len(options.get("content", b"")) + sum(len(line.text) for line in diff)
-        return await run_by_size(size, lambda: context.run(self.render_page, template, view, **options))
+        return await run_by_size(
+            size, lambda: context.run(self.render_for, request, template, view, **options)
+        )
 
     def _make_static_url(self, name: str) -> str:
         return f"/console/static/{name}?v={self.static_files[name].version}"

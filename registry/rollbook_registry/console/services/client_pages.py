@@ -45,4 +45,4 @@ class ClientPages:
             can_read=lambda key: configs.access.can_read(request.viewer, key),
             can_read_service=request.can_read,
         )
-        return self._renderer.render_page("client.html", view, viewer=request.viewer, path=request.http.path)
+        return self._renderer.render_for(request, "client.html", view)

@@ -192,7 +192,7 @@ class ServicePages:
             suspects,
             dict(zip(troubled, callers, strict=True)),
         )
-        return self._renderer.render_page("overview.html", view, viewer=request.viewer, path="/")
+        return self._renderer.render_for(request, "overview.html", view, path="/")
 
     async def _find_callers(self, key: ServiceKey, request: PageRequest) -> list[ServiceKey]:
         callers = combine_reports(await self._describe_subscribers(key)).callers
@@ -215,9 +215,7 @@ class ServicePages:
         catalog, down = self._registry.catalog, self._find_down(request)
         found = await run_paced(find_services(catalog, query, request.can_read, down | failing))
         view = list_services(catalog, query, found, down)._replace(failing=failing)
-        return self._renderer.render_page(
-            "services.html", view, viewer=request.viewer, path="/console/services"
-        )
+        return self._renderer.render_for(request, "services.html", view, path="/console/services")
 
     def _find_down(self, request: PageRequest) -> set[ServiceKey]:
         return {o.key for o in self._registry.outages.list_outages(request.can_read, request.namespace)}
@@ -295,18 +293,16 @@ class ServicePages:
         )
         explanation = self._access.redact(request.viewer, ref.service_key, view.explanation)
         view = view._replace(memberships=memberships, explanation=explanation)
-        return self._renderer.render_page(
-            "instance.html", view, viewer=request.viewer, path=request.http.path
-        )
+        return self._renderer.render_for(request, "instance.html", view)
 
     async def show_nodes(self, request: PageRequest) -> web.Response:
         view = (await self._scan_nodes(request)).list_nodes()
-        return self._renderer.render_page("nodes.html", view, viewer=request.viewer, path="/console/services")
+        return self._renderer.render_for(request, "nodes.html", view, path="/console/services")
 
     async def show_node(self, request: PageRequest) -> web.Response:
         scan = await self._scan_nodes(request, request.path["node"])
         view = scan.describe_node(self._registry.catalog, request.get_page_number())
-        return self._renderer.render_page("node.html", view, viewer=request.viewer, path="/console/services")
+        return self._renderer.render_for(request, "node.html", view, path="/console/services")
 
     async def _scan_nodes(self, request: PageRequest, node: str = "") -> NodeScan:
         await prepare_filter(request.can_read, self._registry.catalog.services)
@@ -354,7 +350,7 @@ class ServicePages:
             config_error=error,
             query={name: request.get_text(name) for name in ("q", "id")},
         )
-        return self._renderer.render_page("search.html", view, viewer=request.viewer, path="/console/search")
+        return self._renderer.render_for(request, "search.html", view, path="/console/search")
 
 
 def _read_instance_search(request: PageRequest) -> InstanceSearch:
