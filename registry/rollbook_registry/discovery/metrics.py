@@ -7,7 +7,7 @@ import collections
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+from prometheus_client import Counter, Gauge
 
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_registry.discovery.outage_detection import OutageTracker
@@ -17,7 +17,7 @@ from rollbook_registry.naming.model.events import EventReason
 from rollbook_registry.naming.model.services import ServiceIndex
 from rollbook_registry.naming.reports.drift import DriftKind
 from rollbook_registry.naming.self_preservation import SelfPreservation
-from rollbook_registry.runtime.metrics import LATENCY_BUCKETS, MetricsRegistry, ScrapedGauge, StaticCounter
+from rollbook_registry.runtime.metrics import MetricsRegistry, ScrapedGauge, StaticCounter
 
 MAX_NAMESPACES: Final = 100
 """Maximum number of namespaces with their own label value, because clients can create namespaces freely."""
@@ -39,11 +39,9 @@ class DiscoveryMetrics:
             "Number of instances marked unhealthy or removed because their heartbeats stopped, by stage",
             "stage",
         )
-        self.push_seconds = Histogram(
+        self.push_seconds = registry.add_latency_histogram(
             "rollbook_push_seconds",
             "Time from an instance list change until a session or gRPC subscriber acknowledges it",
-            buckets=LATENCY_BUCKETS,
-            registry=registry,
         )
         self.coalesced_changes = registry.add_counter(
             "rollbook_push_conflated_total",
@@ -72,18 +70,13 @@ class DiscoveryMetrics:
 
 
 class UdpPushMetrics:
-    def __init__(self, registry: CollectorRegistry) -> None:
-        self._pushes = Counter(
-            "rollbook_udp_pushes_total",
-            "Number of UDP pushes to Nacos 1.x clients, by outcome",
-            ("outcome",),
-            registry=registry,
+    def __init__(self, registry: MetricsRegistry) -> None:
+        self._pushes = registry.add_counter(
+            "rollbook_udp_pushes_total", "Number of UDP pushes to Nacos 1.x clients, by outcome", "outcome"
         )
-        self._seconds = Histogram(
+        self._seconds = registry.add_latency_histogram(
             "rollbook_udp_push_seconds",
             "Time from an instance list change until a UDP subscriber acknowledges it",
-            buckets=LATENCY_BUCKETS,
-            registry=registry,
         )
         self.subscriptions = Gauge(
             "rollbook_udp_subscriptions",

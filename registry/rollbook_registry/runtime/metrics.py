@@ -60,6 +60,9 @@ class MetricsRegistry(CollectorRegistry):
     def add_counter(self, name: str, help_text: str, *labels: str) -> Counter:
         return Counter(name, help_text, labels, registry=self)
 
+    def add_latency_histogram(self, name: str, help_text: str, *labels: str) -> Histogram:
+        return Histogram(name, help_text, labels, buckets=LATENCY_BUCKETS, registry=self)
+
     def add_gauge(self, name: str, help_text: str, read_value: Callable[[], float]) -> None:
         Gauge(name, help_text, registry=self).set_function(read_value)
 
@@ -72,30 +75,23 @@ class MetricsRegistry(CollectorRegistry):
 
 
 class RuntimeMetrics:
-    def __init__(self, registry: CollectorRegistry) -> None:
-        pauses = Histogram(
+    def __init__(self, registry: MetricsRegistry) -> None:
+        pauses = registry.add_latency_histogram(
             "rollbook_collector_pause_seconds",
             "Duration of Python garbage collection pauses, by generation",
-            ("generation",),
-            buckets=LATENCY_BUCKETS,
-            registry=registry,
+            "generation",
         )
         self._pauses = [pauses.labels(str(generation)) for generation in range(3)]
-        self._found = Counter(
+        self._found = registry.add_counter(
             "rollbook_collector_found_total",
             "Number of unreachable objects freed by the Python garbage collector",
-            registry=registry,
         )
-        self._lateness = Histogram(
-            "rollbook_loop_lateness_seconds",
-            "Event loop lag, sampled 20 times per second",
-            buckets=LATENCY_BUCKETS,
-            registry=registry,
+        self._lateness = registry.add_latency_histogram(
+            "rollbook_loop_lateness_seconds", "Event loop lag, sampled 20 times per second"
         )
-        self.slow_callbacks = Counter(
+        self.slow_callbacks = registry.add_counter(
             "rollbook_loop_held_total",
             "Number of times that the event loop was blocked for longer than --slow-callback",
-            registry=registry,
         )
 
     def record_collection(self, generation: int, seconds: float, objects: int) -> None:

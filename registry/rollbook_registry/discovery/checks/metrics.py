@@ -1,35 +1,28 @@
 """Prometheus metrics for the health checks that the registry runs."""
 
-from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
+from prometheus_client import Counter, Gauge, Histogram
 
-from rollbook_registry.runtime.metrics import LATENCY_BUCKETS
+from rollbook_registry.runtime.metrics import MetricsRegistry
 
 
 class CheckMetrics:
-    def __init__(self, registry: CollectorRegistry) -> None:
-        self._checks = Counter(
+    def __init__(self, registry: MetricsRegistry) -> None:
+        self._checks = registry.add_counter(
             "rollbook_checks_total",
             "Number of health checks run by the registry, by check type and result",
-            ("type", "result"),
-            registry=registry,
+            "type",
+            "result",
         )
-        self._seconds = Histogram(
-            "rollbook_check_seconds",
-            "Duration of health checks run by the registry, by check type",
-            ("type",),
-            buckets=LATENCY_BUCKETS,
-            registry=registry,
+        self._seconds = registry.add_latency_histogram(
+            "rollbook_check_seconds", "Duration of health checks run by the registry, by check type", "type"
         )
-        self._late = Histogram(
+        self._late = registry.add_latency_histogram(
             "rollbook_check_late_seconds",
             "Delay between the scheduled and the actual start of a health check",
-            buckets=LATENCY_BUCKETS,
-            registry=registry,
         )
-        self._missed = Counter(
+        self._missed = registry.add_counter(
             "rollbook_checks_missed_total",
             "Number of health checks skipped because earlier checks were delayed",
-            registry=registry,
         )
         self.in_flight = Gauge(
             "rollbook_checks_in_flight", "Number of health checks currently running", registry=registry

@@ -14,7 +14,6 @@ import weakref
 from collections import deque
 
 import pytest
-from prometheus_client import CollectorRegistry
 from structlog.testing import capture_logs
 from tests.support.timeouts import LONG_TIMEOUT, NEVER, until
 
@@ -29,7 +28,7 @@ from rollbook_registry.runtime.garbage_collection import (
     count_old_objects,
 )
 from rollbook_registry.runtime.loop_monitor import EventLoopMonitor
-from rollbook_registry.runtime.metrics import RuntimeMetrics
+from rollbook_registry.runtime.metrics import MetricsRegistry, RuntimeMetrics
 
 
 class ScheduleDriver:
@@ -75,7 +74,7 @@ def _freeze_again():
 
 @pytest.fixture
 def metrics():
-    return CollectorRegistry()
+    return MetricsRegistry()
 
 
 @pytest.fixture
@@ -263,7 +262,7 @@ def test_a_blocking_step_is_counted_and_logged_with_its_function():
         from test_runtime import block_event_loop
 
         async def main():
-            registry = CollectorRegistry()
+            registry = MetricsRegistry()
             # Log every slow step, so that one caused by system load cannot suppress the expected one.
             loop_monitor.SLOW_STEP_LOG_INTERVAL = 0.0
             with loop_monitor.EventLoopMonitor(RuntimeMetrics(registry), max_step=0.05):

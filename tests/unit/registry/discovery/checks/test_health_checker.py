@@ -8,7 +8,7 @@ import time
 
 import msgspec
 import pytest
-from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client import generate_latest
 from tests.support.network.ports import free_port
 from tests.support.timeouts import until
 
@@ -24,6 +24,7 @@ from rollbook_registry.discovery.checks.core.verdict import (
 )
 from rollbook_registry.discovery.checks.metrics import CheckMetrics
 from rollbook_registry.discovery.checks.probes import Prober
+from rollbook_registry.runtime.metrics import MetricsRegistry
 
 pytestmark = pytest.mark.slow
 
@@ -485,7 +486,7 @@ async def test_a_forbidden_address_is_unhealthy_with_the_reason():
 
 
 def test_metrics_have_stable_names_and_no_instance_labels():
-    registry = CollectorRegistry()
+    registry = MetricsRegistry()
     meter = CheckMetrics(registry)
     meter.record_check_start(0.3)
     for finding in (ProbeOutcome.PASSED, ProbeOutcome.PASSED, ProbeOutcome.TIMED_OUT):
