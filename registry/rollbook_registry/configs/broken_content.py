@@ -19,6 +19,7 @@ from rollbook.phrases import Phrase
 from rollbook_common.api.broken_configs import BrokenConfig
 from rollbook_common.configs.syntax import find_parse_error, select_checked_format
 from rollbook_common.program.pacing import SLICE_SECONDS, Pacer, paced
+from rollbook_common.program.problems import suppress_problem
 from rollbook_registry.configs.core.catalog import ConfigCatalog
 from rollbook_registry.configs.core.records import (
     FORMAL,
@@ -250,12 +251,9 @@ class BrokenContent:
 
     async def _read_content(self, key: VersionKey, record: ConfigRecord) -> bytes:
         """Return a version's content, which is empty if the version is a deletion, expired, or corrupted."""
-        try:
+        config = None
+        with suppress_problem("internal"):
             config = await self._history.restore_version(HistoryKey(*key, record.version))
-        except Problem as problem:
-            if problem.code != "internal":
-                raise
-            return b""
         return config.content if config else b""
 
 

@@ -28,6 +28,7 @@ from rollbook.model.configs import ConfigKey
 from rollbook.model.limits import request_too_large
 from rollbook.phrases import Phrase
 from rollbook_common.api.rollout_updates import RolloutUpdate
+from rollbook_common.program.problems import suppress_problem
 from rollbook_registry.auth.audit import audit_as, clean_text, get_audited_request, note_effect
 from rollbook_registry.configs.core.catalog import CatalogGrowth, ConfigCatalog, StoredConfig
 from rollbook_registry.configs.core.history_retention import find_expired_deletions
@@ -341,13 +342,10 @@ class ConfigWriter:
             for entry in self._catalog.history(key)
         ]
         expected = [ConfigChange(key, record)]
-        try:
+        with suppress_problem("conflict"):
             for batch in batched(history, MAX_CHANGES, strict=False):
                 await self._write_if_unchanged(expected, batch)
             await self._write_if_unchanged(expected, [ConfigChange(key, None)])
-        except Problem as problem:
-            if problem.code != "conflict":
-                raise
 
     async def _make_room(self, size: int) -> None:
         """Free ``size`` bytes by purging deleted configurations, starting with the oldest deletion.

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import cached_property
 from types import MethodType
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple, TypedDict, Unpack
 
 from aiohttp import web
 
@@ -213,35 +213,23 @@ class Route:
 type HandlerMethod = Callable[..., Awaitable[web.StreamResponse]]
 
 
+class _RouteOptions(TypedDict, total=False):
+    operation_id: str
+    parameters: tuple[RouteParameter[Any], ...]
+    body: RequestBody | None
+    access: RouteAccess
+    extra_error_codes: tuple[str, ...]
+    allows_dry_run: bool
+    ignores_unknown_parameters: bool
+
+
 def route[H: HandlerMethod](
-    method: str,
-    path: str,
-    *responses: ResponseSpec,
-    operation_id: str = "",
-    parameters: tuple[RouteParameter[Any], ...] = (),
-    body: RequestBody | None = None,
-    access: RouteAccess = RouteAccess.PUBLIC,
-    extra_error_codes: tuple[str, ...] = (),
-    allows_dry_run: bool = False,
-    ignores_unknown_parameters: bool = False,
+    method: str, path: str, *responses: ResponseSpec, **options: Unpack[_RouteOptions]
 ) -> Callable[[H], H]:
     """Declare the route that a method of an API class serves. `Route` describes the arguments."""
 
     def declare(handler: H) -> H:
-        declared = Route(
-            method,
-            path,
-            handler,
-            responses,
-            operation_id=operation_id,
-            parameters=parameters,
-            body=body,
-            access=access,
-            extra_error_codes=extra_error_codes,
-            allows_dry_run=allows_dry_run,
-            ignores_unknown_parameters=ignores_unknown_parameters,
-        )
-        setattr(handler, _ROUTE_ATTRIBUTE, declared)
+        setattr(handler, _ROUTE_ATTRIBUTE, Route(method, path, handler, responses, **options))
         return handler
 
     return declare

@@ -326,6 +326,13 @@ class ConfigCatalog:
             return None
         return self._require_text(key, versions[FORMAL])
 
+    def find_md5(self, key: ConfigKey, client: ConfigClient, known: str) -> str:
+        try:
+            config = self.find_config(key, client)
+        except Problem:
+            return known  # the client will be notified once the content is available
+        return config.record.md5 if config is not None else ""
+
     def find_version(self, key: VersionKey) -> StoredConfig | None:
         """Return a specific version, ignoring gray release rules. Raises the same errors as `find_config`."""
         self._check_readable(key.config)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook.phrases import Phrase
-from rollbook_registry.auth.core.config_access import READ, WRITE
+from rollbook_registry.auth.core.config_access import WRITE
 from rollbook_registry.auth.core.identity import ClientIdentity
 from rollbook_registry.configs.config_center import ConfigCenter
 from rollbook_registry.configs.core.catalog import StoredConfig
@@ -17,6 +17,7 @@ from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
 from rollbook_registry.console.configs.pages import (
     CONFIG_PATH,
     CONFIGS_PATH,
+    authorize_viewer,
     compare_versions,
     get_config_key,
     parse_version,
@@ -179,9 +180,7 @@ class ConfigActions:
         )
 
     async def _open_config(self, request: PageRequest) -> ConfigKey:
-        key = get_config_key(request)
-        self._center.check_enabled()
-        await self._center.authorize(request.viewer, key, READ)
+        key = await authorize_viewer(self._center, request, get_config_key(request))
         if request.http.method == "POST":
             self._center.access.check_access(request.viewer, key, WRITE)
         return key

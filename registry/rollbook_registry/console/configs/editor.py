@@ -38,7 +38,7 @@ from rollbook_common.configs.keys.overrides import list_override_warnings
 from rollbook_common.configs.syntax import find_publish_warnings
 from rollbook_common.configs.text_merge import CONFLICT_END, CONFLICT_START, merge_texts
 from rollbook_registry.api.declarations.parameters import split_names
-from rollbook_registry.auth.core.config_access import PROPOSE, READ, WRITE
+from rollbook_registry.auth.core.config_access import PROPOSE, WRITE
 from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.draft_bases import find_base_version, get_current_version
 from rollbook_registry.configs.core.proposal_rules import make_no_proposal_error
@@ -59,6 +59,7 @@ from rollbook_registry.console.configs.pages import (
     CONFIG_PATH,
     ROWS_PER_PAGE,
     ConfigFormContext,
+    authorize_viewer,
     fetch_clients,
     find_write_refusal,
     get_config_key,
@@ -262,7 +263,7 @@ class EditorView(NamedTuple):
 
 class ConfigEditor:
     def __init__(self, context: ConfigFormContext) -> None:
-        self._context = context
+        self._center, self._renderer, self._sessions, self._api = context
         self._history = HistoryReader(context.center.catalog)
         self._reviews = RequestQueue("reviews")
 
@@ -275,7 +276,7 @@ class ConfigEditor:
 
     async def name_config(self, request: PageRequest) -> web.Response:
         """Prompt for the name of a new configuration, then redirect to the editor."""
-        self._context.center.check_enabled()
+        self._center.check_enabled()
         if "data_id" not in request.http.query:
             return await self._ask_for_name(request)
         key = make_config_key(
@@ -287,20 +288,20 @@ class ConfigEditor:
 
     async def _ask_for_name(self, request: PageRequest, problem: Problem | None = None) -> web.Response:
         view = {**request.http.query, "namespace": request.namespace, "problem": problem}
-        return self._context.renderer.render_for(request, "config_new.html", view)
+        return self._renderer.render_for(request, "config_new.html", view)
 
     async def open_editor(self, request: PageRequest) -> web.Response:
         """Open the editor with the current content, the pending proposal, or another namespace's content.
 
         With the parameter ``compared``, only the selected differences are taken from the other namespace.
         """
-        key = await self._authorize(request, get_config_key(request))
+        key = await authorize_viewer(self._center, request, get_config_key(request))
         target = VersionKey(key, check_gray_name(request.get_text("to") or FORMAL, "to"))
         source = key
         if request.get_text("from_namespace") and not request.get_text("compared"):
             namespace = check_namespace(request.get_text("from_namespace"), "from_namespace")
-            source = await self._authorize(request, key._replace(namespace=namespace))
-        catalog = self._context.center.catalog
+            source = await authorize_viewer(self._center, request, key._replace(namespace=namespace))
+        catalog = self._center.catalog
         current = catalog.find_version(target)
         shown = catalog.find_version(VersionKey(source)) if source != key or current is None else current
         formal = catalog.find_version(VersionKey(key))
@@ -347,8 +348,8 @@ class ConfigEditor:
 
     async def _open_promotion(self, request: PageRequest, key: ConfigKey, values: FormValues) -> web.Response:
         """Review a draft with the selected differences, or explain why they have to be made by hand."""
-        other = await self._authorize(request, get_source_key(request, key))
-        catalog = self._context.center.catalog
+        other = await authorize_viewer(self._center, request, get_source_key(request, key))
+        catalog = self._center.catalog
         source, target = (catalog.find_version(VersionKey(each)) for each in (other, key))
         if source is None or target is None:
             raise Problem(
@@ -360,7 +361,7 @@ class ConfigEditor:
             raise web.HTTPSeeOther(make_query_url(f"{make_config_url(key)}/diff", query, selected="none"))
         async with self._reviews.take_turn():
             try:
-                content = await draft_promotion(self._context.center, source, target, versions, numbers)
+                content = await draft_promotion(self._center, source, target, versions, numbers)
                 promoted = values.replace(text=make_form_text(content))
                 draft = await self._read_draft(request, key, promoted)
             except Problem as problem:
@@ -373,15 +374,15 @@ class ConfigEditor:
     async def handle_draft(self, request: PageRequest) -> web.Response:
         """Preview a draft, or publish or propose it if it is identical to the one that was reviewed."""
         # Authorize before reading the body, because decoding, checking and diffing it is expensive.
-        key = await self._authorize(request, get_config_key(request))
+        key = await authorize_viewer(self._center, request, get_config_key(request))
         if not self._only_proposes(request, key):
-            self._context.center.access.check_access(request.viewer, key, WRITE)
+            self._center.access.check_access(request.viewer, key, WRITE)
         async with self._reviews.take_turn():
             return await self._review_or_publish(request, key)
 
     async def _review_or_publish(self, request: PageRequest, key: ConfigKey) -> web.Response:
         values = await read_form(request.http, content_field="text")
-        self._context.sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
+        self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
         if values.get_text("step") == "highlight":
             config_type = select_format(key.data_id, values.get_text("type"))
             content = values.get_raw("text").encode()
@@ -410,9 +411,7 @@ class ConfigEditor:
         refusal = None
         if (proposes or publishes) and is_reviewed and _find_changed_variant(values, draft) is None:
             try:
-                await self._context.api.call_api(
-                    request.http, draft.make_call(proposes=proposes), request.viewer
-                )
+                await self._api.call_api(request.http, draft.make_call(proposes=proposes), request.viewer)
             except Problem as problem:
                 refusal = problem
             else:
@@ -430,7 +429,7 @@ class ConfigEditor:
                         "Your changes to %(data_id)s are already published.", data_id=key.data_id
                     )
                     back = make_variant_url(*draft.target)
-                    return self._context.sessions.redirect_with_notice(request.http, back, notice)
+                    return self._sessions.redirect_with_notice(request.http, back, notice)
         except Problem as problem:
             return await self._render(request, key, values, problem)
         if refusal is None and values.get_text("step") in {PUBLISH_STEP, PROPOSE_STEP}:
@@ -447,19 +446,19 @@ class ConfigEditor:
             notice = gettext("Published gray release %(gray)s.", gray=gray)
         if draft.replaced is not None:
             notice += " " + gettext("Stopped gray release %(name)s.", name=draft.replaced.key.gray)
-        return self._context.sessions.redirect_with_notice(request.http, back, notice)
+        return self._sessions.redirect_with_notice(request.http, back, notice)
 
     async def _catch_up(
         self, request: PageRequest, values: FormValues, draft: Draft, changed: VersionKey
     ) -> tuple[Problem, FormValues]:
         """Add what others have published in a variant since the form was opened, and explain the conflict."""
         key, gray = changed
-        current = self._context.center.catalog.find_version(changed)
+        current = self._center.catalog.find_version(changed)
         base = await self._restore_seen(values, changed)
         if current is None:
             what = Phrase("was deleted") if gray == FORMAL else Phrase("was promoted or stopped")
         else:
-            known_author = name_author(self._context.center, current.record, request.viewer)
+            known_author = name_author(self._center, current.record, request.viewer)
             author = known_author or Phrase("another client")
             what = Phrase(
                 "was changed by %(author)s (version %(version)s)",
@@ -511,18 +510,13 @@ class ConfigEditor:
         return seen.replace(text=merged.decode(), original=_name_original(current))
 
     async def _select_share(self, request: PageRequest, key: ConfigKey, values: FormValues) -> ClientShare:
-        listing = await fetch_clients(self._context.api, request, key, size=MAX_GRAY_IPS)
-        beta = self._context.center.catalog.find_version(VersionKey(key, BETA))
+        listing = await fetch_clients(self._api, request, key, size=MAX_GRAY_IPS)
+        beta = self._center.catalog.find_version(VersionKey(key, BETA))
         return select_share(values, listing, _get_targets(beta))
 
     def _only_proposes(self, request: PageRequest, key: ConfigKey) -> bool:
-        can_access = self._context.center.access.can_access
+        can_access = self._center.access.can_access
         return can_access(request.viewer, key, PROPOSE) and not can_access(request.viewer, key, WRITE)
-
-    async def _authorize(self, request: PageRequest, key: ConfigKey) -> ConfigKey:
-        self._context.center.check_enabled()
-        await self._context.center.authorize(request.viewer, key, READ)
-        return key
 
     async def _read_draft(self, request: PageRequest, key: ConfigKey, values: FormValues) -> Draft:
         to, clients = values.get_text("to") or FORMAL, values.get_text("clients")
@@ -551,7 +545,7 @@ class ConfigEditor:
         if values.has_flag("remove_bom"):
             content = content.removeprefix(codecs.BOM_UTF8)
         check_config_content(content, "text")
-        catalog = self._context.center.catalog
+        catalog = self._center.catalog
         current, formal = catalog.find_version(target), catalog.find_version(VersionKey(key))
         present = _get_details(formal.record if formal is not None else None, key)
         details = {name: text for name, text in _read_details(values).items() if text != present[name]}
@@ -582,9 +576,9 @@ class ConfigEditor:
         if not number.isdecimal():
             return None
         source = key._replace(namespace=check_namespace(namespace, "original"))
-        await self._authorize(request, source)
+        await authorize_viewer(self._center, request, source)
         if gray == PROPOSAL:  # A proposal has no history.
-            return self._context.center.catalog.find_version(VersionKey(source, PROPOSAL))
+            return self._center.catalog.find_version(VersionKey(source, PROPOSAL))
         history_key = HistoryKey(source, check_gray_name(gray, "original"), parse_version(number))
         return await self._history.restore_version(history_key)
 
@@ -620,10 +614,10 @@ class ConfigEditor:
         """Return the equivalent ``curl`` command, or an empty string if it would be too long to use."""
         if draft.copied_details and len(draft.content) > MAX_INLINE_CONTENT_BYTES:
             return ""
-        return self._context.api.format_curl(
+        return self._api.format_curl(
             draft.make_call(proposes=self._only_proposes(request, draft.target.config)),
             base_url=f"{get_scheme(request.http)}://{request.http.host}",
-            login=self._context.sessions.format_curl_login(request.viewer),
+            login=self._sessions.format_curl_login(request.viewer),
         )
 
     async def _render(
@@ -637,7 +631,7 @@ class ConfigEditor:
         is_merged: bool = False,
         share: ClientShare | None = None,
     ) -> web.Response:
-        listing = await fetch_clients(self._context.api, request, key, size=ROWS_PER_PAGE)
+        listing = await fetch_clients(self._api, request, key, size=ROWS_PER_PAGE)
         choices = _list_choices(listing, values)
         if values.get_text("to") == BETA:
             # Addresses that have a checkbox do not need to be repeated in the text field.
@@ -648,23 +642,23 @@ class ConfigEditor:
         only_proposes = self._only_proposes(request, key)
         view = EditorView(
             key=key,
-            is_new=self._context.center.catalog.find_version(VersionKey(key)) is None,
+            is_new=self._center.catalog.find_version(VersionKey(key)) is None,
             values=values,
             choices=choices,
             client_count=listing["total"],
             versions=listing["versions"],
-            form_token=self._context.sessions.make_form_token(request.http),
+            form_token=self._sessions.make_form_token(request.http),
             types=CONFIG_TYPES,
-            refusal=None if only_proposes else find_write_refusal(self._context.center, request, key),
+            refusal=None if only_proposes else find_write_refusal(self._center, request, key),
             problem=problem,
             review=review,
             only_proposes=only_proposes,
-            proposal=self._context.center.catalog.proposals.get(key),
+            proposal=self._center.catalog.proposals.get(key),
             share=share,
             is_merged=is_merged,
             is_promotion=bool(request.get_text("compared") or request.get_text("from_namespace")),
         )
-        return await self._context.renderer.render_large_page(
+        return await self._renderer.render_large_page(
             request,
             "config_edit.html",
             view,

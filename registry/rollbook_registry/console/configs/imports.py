@@ -177,7 +177,7 @@ class ImportView(NamedTuple):
 
 class ConfigImport:
     def __init__(self, context: ConfigFormContext) -> None:
-        self._context = context
+        self._center, self._renderer, self._sessions, self._api = context
         self._queue = RequestQueue("imports", max_running=1)
         """Bounds memory use by processing only one upload at a time."""
 
@@ -185,15 +185,15 @@ class ConfigImport:
         return [Page("GET", IMPORT_PATH, self.show_form), Page("POST", IMPORT_PATH, self.handle_file)]
 
     async def show_form(self, request: PageRequest) -> web.Response:
-        self._context.center.check_enabled()
+        self._center.check_enabled()
         return await self._render(request, request.namespace or DEFAULT_NAMESPACE)
 
     async def handle_file(self, request: PageRequest) -> web.Response:
-        self._context.center.check_enabled()
-        await check_may_import(self._context.center, request.viewer)
+        self._center.check_enabled()
+        await check_may_import(self._center, request.viewer)
         async with self._queue.take_turn():
             files, texts = await read_upload(request.http, ("file", _EMBEDDED_FIELD))
-            self._context.sessions.check_form_token(request.http, texts.get(FORM_TOKEN_FIELD, ""))
+            self._sessions.check_form_token(request.http, texts.get(FORM_TOKEN_FIELD, ""))
             namespace = texts.get("namespace", "").strip() or DEFAULT_NAMESPACE
             data = files.get("file") or _decode_embedded(files.get(_EMBEDDED_FIELD, b""))
             try:
@@ -207,7 +207,7 @@ class ConfigImport:
         self, request: PageRequest, namespace: str, configs: Sequence[StoredConfig]
     ) -> web.Response:
         """Preview the result of copying configurations into a namespace."""
-        notes = warn_of_gray_releases(self._context.center, configs)
+        notes = warn_of_gray_releases(self._center, configs)
         async with self._queue.take_turn():
             data = await pack_configs(configs, MAX_EMBEDDED_BYTES)
             if data is None:
@@ -237,7 +237,7 @@ class ConfigImport:
         archive = await open_archive(data, group=DEFAULT_GROUP)
         if not archive.configs and not archive.losses:
             raise Problem("bad_value", Phrase("the zip file contains no configurations"), field="file")
-        await self._context.center.confirm_current()
+        await self._center.confirm_current()
         configs = await self._compare_all(request, namespace, archive)
         published: list[ConfigKey] = []
         problem = None
@@ -262,7 +262,7 @@ class ConfigImport:
                         bool(config.refusal) for config in configs
                     )
                     return self._report_success(request, namespace, len(published), skipped)
-                await self._context.center.confirm_current()
+                await self._center.confirm_current()
                 configs = await self._compare_all(request, namespace, archive)
         preview = await asyncio.to_thread(_make_preview, archive, configs, notes, data)
         reveal = "reveal" in texts or reveals_secrets(request)
@@ -291,7 +291,7 @@ class ConfigImport:
             notice += gettext(
                 " Skipped %(items)s, as shown in the preview.", items=format_quantity(skipped, "item")
             )
-        return self._context.sessions.redirect_with_notice(request.http, address, notice)
+        return self._sessions.redirect_with_notice(request.http, address, notice)
 
     async def _compare_all(
         self, request: PageRequest, namespace: str, archive: ConfigArchive
@@ -302,8 +302,8 @@ class ConfigImport:
 
     def _compare(self, request: PageRequest, config: ImportedConfig) -> ImportedConfig | None:
         """Compare an archived configuration with the stored version. Return ``None`` if they match."""
-        key, access = config.key, self._context.center.access
-        present = self._context.center.catalog.find_version(VersionKey(key))
+        key, access = config.key, self._center.access
+        present = self._center.catalog.find_version(VersionKey(key))
         if present is not None and not access.can_read(request.viewer, key):
             raise Problem(
                 "forbidden",
@@ -321,7 +321,7 @@ class ConfigImport:
                 return config._replace(refusal=Phrase("managed by %(name)s", name=present.record.source))
         if not access.can_access(request.viewer, key, WRITE):
             return config._replace(refusal=Phrase("no write permission"))
-        catalog = self._context.center.catalog
+        catalog = self._center.catalog
         if config.archived.origin and (record := catalog.find_record(VersionKey(key))) is not None:
             versions = [record, *catalog.history(VersionKey(key))]
             return config._replace(is_outdated=config.archived.is_outdated(key.namespace, versions))
@@ -335,7 +335,7 @@ class ConfigImport:
         for step in split_into_batches(configs, MAX_WRITES, ImportedConfig.measure_write):
             try:
                 call = await asyncio.to_thread(_make_step_call, archive, step)
-                await self._context.api.call_api(request.http, call, request.viewer)
+                await self._api.call_api(request.http, call, request.viewer)
             except Problem as problem:
                 return published, _explain_refusal(problem, step, published)
             published += [config.key for config in step]
@@ -353,15 +353,15 @@ class ConfigImport:
     ) -> web.Response:
         view = ImportView(
             namespace=namespace,
-            namespaces=sorted(await self._context.center.count_readable(request.viewer)),
-            form_token=self._context.sessions.make_form_token(request.http),
+            namespaces=sorted(await self._center.count_readable(request.viewer)),
+            form_token=self._sessions.make_form_token(request.http),
             preview=preview,
             published=list(published[:MAX_LISTED]),
             published_count=len(published),
             copies=copies,
             problem=problem,
         )
-        return await self._context.renderer.render_large_page(
+        return await self._renderer.render_large_page(
             request,
             "config_import.html",
             view,

@@ -35,6 +35,7 @@ from rollbook_registry.configs.gray_and_corrupted_search import search_gray_rele
 from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.configs.key_comparison import MAX_DIFFERENCES, KeyComparison, compare_keys
 from rollbook_registry.console.configs.variants_and_authors import describe_changed_details, name_author
+from rollbook_registry.console.framework.allowed_actions import find_refusal
 from rollbook_registry.console.framework.api_calls import ApiCaller, make_config_call
 from rollbook_registry.console.framework.context import ConsoleContext
 from rollbook_registry.console.framework.page_types import Page, PageRequest
@@ -329,8 +330,7 @@ class ConfigPages:
         return self._renderer.render_for(request, "configs.html", view)
 
     async def show_config(self, request: PageRequest) -> web.Response:
-        key = get_config_key(request)
-        await self._authorize_reader(request, key)
+        key = await authorize_viewer(self._center, request, get_config_key(request))
         catalog = self._center.catalog
         record, gray = catalog.find_record(VersionKey(key)), catalog.gray_versions(key)
         if record is None and not gray:
@@ -383,8 +383,7 @@ class ConfigPages:
 
     async def send_text(self, request: PageRequest) -> web.Response:
         """Send the exact bytes of a configuration as a download."""
-        key = get_config_key(request)
-        await self._authorize_reader(request, key)
+        key = await authorize_viewer(self._center, request, get_config_key(request))
         variant = check_gray_name(request.get_text("variant") or FORMAL, "variant")
         config = await self._find_requested(request, VersionKey(key, variant))
         if config is None:
@@ -395,7 +394,7 @@ class ConfigPages:
         key = get_config_key(request)
         query = {name: text for name in _DIFF_FIELDS if (text := request.get_text(name))}
         other = get_source_key(request, key)
-        await self._authorize_reader(request, key)
+        await authorize_viewer(self._center, request, key)
         await self._center.authorize_reader(request.viewer, other)
         async with self._diffs.take_turn():
             old, new = await self._versions.find_sides(other, query.get("from", ""), key, query.get("to", ""))
@@ -479,10 +478,6 @@ class ConfigPages:
                     )
         return self._renderer.render_for(request, "config_compare.html", view)
 
-    async def _authorize_reader(self, request: PageRequest, key: ConfigKey) -> None:
-        self._center.check_enabled()
-        await self._center.authorize(request.viewer, key, READ)
-
 
 def _make_filter(query: dict[str, str]) -> ConfigFilter:
     return ConfigFilter(
@@ -502,6 +497,12 @@ def get_config_key(request: PageRequest) -> ConfigKey:
     return make_config_key(path["data_id"], namespace=path["namespace"], group=path["group"])
 
 
+async def authorize_viewer(center: ConfigCenter, request: PageRequest, key: ConfigKey) -> ConfigKey:
+    center.check_enabled()
+    await center.authorize(request.viewer, key, READ)
+    return key
+
+
 def get_source_key(request: PageRequest, key: ConfigKey) -> ConfigKey:
     """Return the configuration specified by the ``from_`` parameters, using ``key`` for the defaults."""
     return ConfigKey(
@@ -518,11 +519,7 @@ async def fetch_clients(api: ApiCaller, request: PageRequest, key: ConfigKey, *,
 
 
 def find_write_refusal(center: ConfigCenter, request: PageRequest, key: ConfigKey) -> Problem | None:
-    try:
-        center.access.check_access(request.viewer, key, WRITE)
-    except Problem as problem:
-        return problem
-    return None
+    return find_refusal(lambda: center.access.check_access(request.viewer, key, WRITE))
 
 
 def _can_change(center: ConfigCenter, request: PageRequest, key: ConfigKey, access: str = WRITE) -> bool:

@@ -62,7 +62,7 @@ class ProposalView(NamedTuple):
 
 class ProposalPages:
     def __init__(self, context: ConfigFormContext) -> None:
-        self._context = context
+        self._center, self._renderer, self._sessions, self._api = context
         self._diffs = RequestQueue("diffs")
 
     def make_pages(self) -> list[Page]:
@@ -71,7 +71,7 @@ class ProposalPages:
 
     async def handle_decision(self, request: PageRequest) -> web.Response:
         key, values = get_config_key(request), await read_form(request.http)
-        self._context.sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
+        self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
         step = values.get_text("step")
         if step not in _OPERATIONS:
             raise bad_value("step", step, Phrase("one of: %(choices)s", choices=", ".join(_OPERATIONS)))
@@ -83,14 +83,14 @@ class ProposalPages:
         call = make_config_call(_OPERATIONS[step], key, query=query)
         try:
             etag = f'"{values.get_text("etag")}"'
-            await self._context.api.call_api(request.http, call._replace(if_match=etag), request.viewer)
+            await self._api.call_api(request.http, call._replace(if_match=etag), request.viewer)
         except Problem as problem:
             return await self.show_proposal(request, problem)
-        back = make_config_url(key) if self._context.center.catalog.list_records(key) else CONFIGS_PATH
-        return self._context.sessions.redirect_with_notice(request.http, back, notice)
+        back = make_config_url(key) if self._center.catalog.list_records(key) else CONFIGS_PATH
+        return self._sessions.redirect_with_notice(request.http, back, notice)
 
     async def show_proposal(self, request: PageRequest, problem: Problem | None = None) -> web.Response:
-        center, key, viewer = self._context.center, get_config_key(request), request.viewer
+        center, key, viewer = self._center, get_config_key(request), request.viewer
         center.check_enabled()
         await center.authorize(viewer, key, READ)
         async with self._diffs.take_turn():
@@ -126,9 +126,9 @@ class ProposalPages:
                 namespace=key.namespace,
                 group=key.group,
             ),
-            form_token=self._context.sessions.make_form_token(request.http),
+            form_token=self._sessions.make_form_token(request.http),
             problem=problem,
         )
-        return await self._context.renderer.render_large_page(
+        return await self._renderer.render_large_page(
             request, "config_proposal.html", view, diff=lines, problem=problem
         )

@@ -67,7 +67,7 @@ class ReplaceView(NamedTuple):
 
 class ConfigReplacement:
     def __init__(self, context: ConfigFormContext) -> None:
-        self._context = context
+        self._center, self._renderer, self._sessions, self._api = context
         self._queue = RequestQueue("replacements")
 
     def make_pages(self) -> list[Page]:
@@ -80,24 +80,22 @@ class ConfigReplacement:
         ]
 
     async def show_form(self, request: PageRequest) -> web.Response:
-        self._context.center.check_enabled()
+        self._center.check_enabled()
         old = request.get_text("old") or get_search_text(request)
         values = FormValues({"old": old, "namespace": request.namespace})
-        return await self._render(
-            request, ReplaceView(values, self._context.sessions.make_form_token(request.http))
-        )
+        return await self._render(request, ReplaceView(values, self._sessions.make_form_token(request.http)))
 
     async def handle_form(self, request: PageRequest) -> web.Response:
-        self._context.center.check_enabled()
+        self._center.check_enabled()
         values = await read_form(request.http)
-        self._context.sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
-        self._context.center.access.check_reads_any(request.viewer)
+        self._sessions.check_form_token(request.http, values.get_text(FORM_TOKEN_FIELD))
+        self._center.access.check_reads_any(request.viewer)
         replacement = Replacement(values.get_raw("old"), values.get_raw("new"))
         digest = compute_version([*replacement, values.get_text("namespace")])
         is_reviewed = values.get_text("reviewed") == digest
         if not is_reviewed:  # Other strings start a new replacement.
             values = values.replace(periods="", changed="")
-        view = ReplaceView(values, self._context.sessions.make_form_token(request.http))
+        view = ReplaceView(values, self._sessions.make_form_token(request.http))
         async with self._queue.take_turn():
             try:
                 if not replacement.old or replacement.old == replacement.new:
@@ -106,9 +104,7 @@ class ConfigReplacement:
                     if not is_reviewed:
                         raise make_unreviewed_error()
                     make_call = partial(self._make_call, replacement, check_note(values.get_text("note")))
-                    outcomes = await apply_selected(
-                        self._context.center, self._context.api, request, values, make_call
-                    )
+                    outcomes = await apply_selected(self._center, self._api, request, values, make_call)
                     view = view._replace(outcomes=outcomes, values=_record_part(values, outcomes))
             except Problem as problem:
                 view = view._replace(problem=problem)
@@ -119,7 +115,7 @@ class ConfigReplacement:
             return await self._render(request, view)
 
     def _make_call(self, replacement: Replacement, note: str, key: ConfigKey) -> ApiCall:
-        config = self._context.center.catalog.find_version(VersionKey(key))
+        config = self._center.catalog.find_version(VersionKey(key))
         call = make_config_call("publish_config", key, query={"note": note} if note else {})
         content = replacement.apply(config.content if config is not None else b"")
         return call._replace(text=content)
@@ -130,12 +126,12 @@ class ConfigReplacement:
         old = replacement.old.encode()
         wanted = ConfigFilter(view.values.get_text("namespace") or None, text=old, allows_escapes=True)
         published = {outcome.key for outcome in view.outcomes if not outcome.failure}
-        found = await self._context.center.search_configs(wanted, request.viewer)
+        found = await self._center.search_configs(wanted, request.viewer)
         found = [c for c in found if not c.record.encrypted_data_key and c.key.config not in published]
         # Make room for the configurations that did not fit in the previous preview.
         found.sort(key=lambda c: str(c.key.config) in view.excluded)
         # Configurations that cannot be changed come last, so that they cannot crowd out the others.
-        refusals = {c.key: explain_refusal(self._context.center, request, c.key.config) for c in found[:2000]}
+        refusals = {c.key: explain_refusal(self._center, request, c.key.config) for c in found[:2000]}
         changes, size = [], 0
         found.sort(key=lambda c: bool(refusals.get(c.key, True)) or old not in c.content)
         for config in found[:MAX_CHANGES]:
@@ -149,7 +145,7 @@ class ConfigReplacement:
                 )
             changes.append(change)
             size += sum(len(line.text) for line in change.lines)
-        gray = await search_gray_releases(self._context.center, wanted, request.viewer)
+        gray = await search_gray_releases(self._center, wanted, request.viewer)
         keys = [config.key for config in gray]
         # A change with a warning stays selected only if the viewer selected it for these same strings.
         is_reviewed = view.values.get_text("reviewed") == view.digest
@@ -163,7 +159,7 @@ class ConfigReplacement:
         )
 
     async def _render(self, request: PageRequest, view: ReplaceView) -> web.Response:
-        return await self._context.renderer.render_large_page(
+        return await self._renderer.render_large_page(
             request,
             "config_replace.html",
             view,

@@ -11,7 +11,6 @@ from typing import Final, NamedTuple
 from aiohttp import web
 
 from rollbook.errors import Problem
-from rollbook.model import EntryRef
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import (
     ServiceKey,
@@ -33,6 +32,7 @@ from rollbook_registry.auth.audit import can_see_authors
 from rollbook_registry.configs.content_search import ContentSearch
 from rollbook_registry.configs.core.records import ConfigRecord
 from rollbook_registry.configs.core.search import ConfigFilter, make_name_pattern
+from rollbook_registry.console.framework.allowed_actions import make_ref
 from rollbook_registry.console.framework.context import ConsoleContext
 from rollbook_registry.console.framework.namespace_switcher import REFRESH_HEADER
 from rollbook_registry.console.framework.page_types import Page, PageRequest
@@ -275,16 +275,7 @@ class ServicePages:
         )
 
     async def show_instance(self, request: PageRequest) -> web.Response:
-        key, instance = parse_service_path(request), parse_instance_key(request.path["key"])
-        ref = EntryRef(
-            service=key.name,
-            namespace=key.namespace,
-            group=key.group,
-            ip=instance.ip,
-            port=instance.port,
-            cluster=instance.cluster,
-            owner=instance.owner,
-        )
+        ref = make_ref(parse_service_path(request), request.path["key"])
         memberships = await run_paced(
             list_instance_memberships(self._registry.catalog, ref, request.can_read)
         )

@@ -16,7 +16,6 @@ from typing import Final, NamedTuple
 import msgspec
 
 from rollbook.backoff import compute_backoff
-from rollbook.errors import Problem
 from rollbook.model.configs import ConfigKey
 from rollbook.model.identifiers import DEFAULT_NAMESPACE
 from rollbook_common.nacos.messages import ConfigChangeNotify, encode_message
@@ -107,7 +106,7 @@ class GrpcConfigListener(ConfigListener):
         """Subscribe the client to a configuration, and return whether its copy is already out of date."""
         if self.is_closed:
             return False
-        current = self._find_current_md5(key, md5) if compare else md5
+        current = self._center.catalog.find_md5(key, self.client, md5) if compare else md5
         known = self.configs.get(key)
         if known is None or (known.confirmed, known.notified) != (md5, current):
             self._center.subscriptions.subscribe(self, key, md5)
@@ -136,13 +135,6 @@ class GrpcConfigListener(ConfigListener):
             self._repeats.pop(key, None)
             self._center.subscriptions.subscribe(self, key, md5)
             self._end_push(key)
-
-    def _find_current_md5(self, key: ConfigKey, known: str) -> str:
-        try:
-            config = self._center.catalog.find_config(key, self.client)
-        except Problem:
-            return known  # the client will be notified once the content is available
-        return config.record.md5 if config is not None else ""
 
     def stop_listening(self, key: ConfigKey) -> None:
         self._center.subscriptions.unsubscribe(self, key)

@@ -68,6 +68,11 @@ _TYPED_RESPONSES: Final[dict[str, type[NacosResponse]]] = {
 }
 
 
+def _make_failure(type_: type[NacosResponse], code: int, text: str, request_id: str | None) -> NacosResponse:
+    echoed = request_id or msgspec.UNSET
+    return type_(result_code=RESULT_FAILED, error_code=code, message=text, request_id=echoed, success=False)
+
+
 def _make_typed_error_response(problem: Problem, request_id: str | None, request_type: str) -> NacosResponse:
     """Report an error in the request's own response type, since ``ErrorResponse`` makes clients reconnect."""
     code = _ERROR_CODES.get(problem.code, ErrorCode.FAILED)
@@ -79,13 +84,7 @@ def _make_typed_error_response(problem: Problem, request_id: str | None, request
     elif problem.code == "bad_value" and problem.field in service_names.FILTERED_PARAMETERS:
         name = service_names.FILTERED_PARAMETERS[problem.field]
         text = f"Param check invalid:{service_names.illegal_parameter_message(name)}"
-    return _TYPED_RESPONSES[request_type](
-        result_code=RESULT_FAILED,
-        error_code=code,
-        message=text,
-        request_id=request_id or msgspec.UNSET,
-        success=False,
-    )
+    return _make_failure(_TYPED_RESPONSES[request_type], code, text, request_id)
 
 
 def make_error_response(
@@ -104,13 +103,7 @@ def make_error_response(
         if is_invalid:
             name = service_names.FILTERED_PARAMETERS.get(problem.field)
             text = f"Param check invalid:{service_names.illegal_parameter_message(name) if name else text}"
-        return BARE_RESPONSES[request_type](
-            result_code=RESULT_FAILED,
-            error_code=code,
-            message=text,
-            request_id=request_id or msgspec.UNSET,
-            success=False,
-        )
+        return _make_failure(BARE_RESPONSES[request_type], code, text, request_id)
     if problem.code == "conflict":
         # Clients match on this format, which comes from NacosRuntimeException.
         text = f"errCode: {code:d}, errMsg: {text} "

@@ -158,19 +158,12 @@ class ConfigPollHandlers:
         differing = []
         async for key, entry in paced(listened.items()):
             if is_current and center.access.can_read(listener.identity, key):
-                current = self._find_md5(key, listener.client, entry.md5)
+                current = center.catalog.find_md5(key, listener.client, entry.md5)
                 if current != entry.md5:
                     differing.append(entry)
             if not differing:
                 center.subscriptions.subscribe(listener, key, entry.md5)
         return differing
-
-    def _find_md5(self, key: ConfigKey, client: ConfigClient, known: str) -> str:
-        try:
-            config = self._center.catalog.find_config(key, client)
-        except Problem:
-            return known  # the client will be notified once the content is available
-        return config.record.md5 if config is not None else ""
 
     async def _wait_for_change(
         self, request: RequestContext, listener: PollingListener, timeout: float
