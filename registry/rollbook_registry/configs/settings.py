@@ -1,5 +1,3 @@
-"""Settings for configurations."""
-
 import dataclasses
 
 from rollbook_common.settings.declarations import setting

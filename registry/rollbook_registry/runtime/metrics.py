@@ -55,8 +55,6 @@ class ScrapedGauge(Collector):
 
 
 class MetricsRegistry(CollectorRegistry):
-    """Everything that ``/metrics`` exports."""
-
     def add_counter(self, name: str, help_text: str, *labels: str) -> Counter:
         return Counter(name, help_text, labels, registry=self)
 

@@ -236,8 +236,6 @@ class ListQuery(NamedTuple):
 
 
 class ServiceListCache(EncodedListCache[ListQuery]):
-    """The response cache for ``GET /services/{service}``."""
-
     default_query = ListQuery()
 
     def get_list_revision(self, key: ServiceKey, query: ListQuery) -> str:

@@ -23,8 +23,6 @@ _MIN_LINE_BYTES: Final = 256
 
 
 class Upload(NamedTuple):
-    """The fields of an upload form."""
-
     files: dict[str, bytes]
     texts: dict[str, str]
 

@@ -13,7 +13,6 @@ from rollbook_registry.naming.reports.namespaces import find_namespaces
 async def find_readable_namespaces(
     catalog: Catalog, services: ServiceAccess, configs: ConfigCenter, identity: ClientIdentity
 ) -> set[str]:
-    """Return the existing namespaces in which the client is allowed to read services or configurations."""
     can_read = await prepare_filter(services.make_filter(identity), catalog.services)
     found = find_namespaces(catalog, await configs.count_readable(identity), can_read)
     if can_read is any_service:

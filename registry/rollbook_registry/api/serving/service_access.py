@@ -35,7 +35,6 @@ def protect_routes(routes: list[Route], access: ServiceAccess) -> list[Route]:
 
 
 async def find_service_filter(request: ApiRequest) -> ServiceFilter:
-    """Return the filter for the services that the caller can read."""
     access = request.service_access
     return any_service if access is None else access.authorize_listing(await request.authenticate())
 

@@ -55,7 +55,6 @@ def is_dubbo_revision(group: str, data_id: str) -> bool:
 
 
 def has_dubbo_name(key: ConfigKey) -> bool:
-    """Return whether a configuration has one of the names that Dubbo generates."""
     is_definition = _DUBBO_DEFINITION.fullmatch(key.data_id) is not None
     return is_definition or key.group == "mapping" or is_dubbo_revision(key.group, key.data_id)
 

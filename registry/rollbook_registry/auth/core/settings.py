@@ -1,5 +1,3 @@
-"""Settings for authentication and authorization."""
-
 import dataclasses
 import functools
 import os

@@ -1,5 +1,3 @@
-"""Settings for single sign-on."""
-
 import dataclasses
 import hashlib
 import re

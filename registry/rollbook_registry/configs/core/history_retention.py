@@ -46,7 +46,6 @@ def find_expired_entries(
 def find_expired_deletions(
     deleted: Iterable[tuple[VersionKey, ConfigRecord]], now: float
 ) -> list[tuple[VersionKey, ConfigRecord]]:
-    """Return the deleted versions whose retention period has ended."""
     return [(key, record) for key, record in deleted if record.changed_at < now - DELETED_KEPT]
 
 

@@ -206,7 +206,6 @@ class ConfigImport:
     async def show_copy(
         self, request: PageRequest, namespace: str, configs: Sequence[StoredConfig]
     ) -> web.Response:
-        """Preview the result of copying configurations into a namespace."""
         notes = warn_of_gray_releases(self._center, configs)
         async with self._queue.take_turn():
             data = await pack_configs(configs, MAX_EMBEDDED_BYTES)

@@ -202,8 +202,6 @@ class NamespaceComparison(NamedTuple):
 
 
 class ConfigFormContext(NamedTuple):
-    """The dependencies of the forms that change configurations."""
-
     center: ConfigCenter
     renderer: Renderer
     sessions: BrowserSessions
@@ -238,7 +236,6 @@ class ConfigPages:
     async def _find_configs(
         self, request: PageRequest, *, with_gray: bool = False
     ) -> tuple[dict[str, str], list[StoredConfig]]:
-        """Return the filters from the URL and the configurations that match them."""
         self._center.check_enabled()
         query = {name: request.get_text(name) for name in FILTERS} | {"namespace": request.namespace}
         request.get_choice("type", ("", *CONFIG_TYPES))

@@ -339,7 +339,6 @@ def format_percent(share: float) -> str:
 
 
 def format_address(instance_key: str) -> str:
-    """Return the ``ip:port`` part of an instance key."""
     parts = parse_instance_key(instance_key)
     return f"{format_url_host(parts.ip)}:{parts.port}"
 

@@ -76,8 +76,6 @@ ENDED_SESSION_KEY: Final = web.RequestKey("ended_session", str)
 
 
 class LoginKinds(NamedTuple):
-    """The login methods that this registry accepts."""
-
     password: bool
     token: bool
     single_sign_on: bool

@@ -18,7 +18,6 @@ _TAG: Final = re.compile(r"(<[^>]*>)")
 
 
 def count_equal(old: Iterable[str], new: Iterable[str]) -> int:
-    """Return the length of the common prefix."""
     return sum(1 for _ in itertools.takewhile(lambda pair: pair[0] == pair[1], zip(old, new, strict=False)))
 
 

@@ -125,7 +125,6 @@ def find_services(
     can_read: ServiceFilter = any_service,
     down: Collection[ServiceKey] = (),
 ) -> Steps[list[Service]]:
-    """Return the services that match a query, in its sort order."""
     matches_name = compile_wildcards(make_name_pattern(query.text).lower())
     matches_group = compile_wildcards(make_name_pattern(query.group).lower())
     found = []

@@ -157,7 +157,6 @@ def _find_scope_id(address: str) -> int:
 
 
 async def _open_probe_socket(addresses: Sequence[str], port: int) -> socket.socket:
-    """Return a connection to the first address that accepts one."""
     infos = [
         (
             socket.AF_INET6 if ":" in address else socket.AF_INET,

@@ -1,5 +1,3 @@
-"""Settings for the health checks of persistent instances."""
-
 import dataclasses
 from pathlib import Path
 

@@ -16,8 +16,6 @@ from rollbook_registry.naming.model.service_filter import any_service, no_servic
 
 
 class RestrictedSubscribers:
-    """The subscribers whose access depends on roles."""
-
     def __init__(self, table: SubscriptionTable, notices: NoticeQueue, pattern_work: PatternWork) -> None:
         self._table = table
         self._notices = notices

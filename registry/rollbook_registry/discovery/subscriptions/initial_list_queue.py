@@ -80,7 +80,6 @@ class NoticeQueue:
             self._request_flush()
 
     def take_notice(self, subscriber: Subscriber) -> tuple[ServiceKey, Notice]:
-        """Remove and return a subscriber's oldest notice."""
         notices = self._notices[subscriber]
         key = next(iter(notices))
         notice = notices.pop(key)

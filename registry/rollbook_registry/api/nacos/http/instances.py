@@ -88,8 +88,6 @@ class NacosHeartbeat(NamedTuple):
 
 
 class _BeatInfo(msgspec.Struct, rename="camel"):
-    """The JSON document in the ``beat`` parameter."""
-
     ip: str
     port: int = NO_PORT
     cluster: str | None = None

@@ -97,7 +97,6 @@ class RoleHandlers:
         return await _send_page(request, found, lambda name, user: {"role": name, "username": user})
 
     async def search_nacos_roles(self, request: RequestContext) -> list[str]:
-        """List the role names that contain the search string."""
         text = request.parameters.get_text("role")
         with translate_login_problems():
             names = [ADMINISTRATOR_ROLE, *await self._roles.list_roles(by=request.identity)]

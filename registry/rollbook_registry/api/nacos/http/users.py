@@ -102,7 +102,6 @@ class UserHandlers:
         return make_page([{"username": user.username, "password": ""} for user in found], parameters)
 
     def search_nacos_users(self, request: RequestContext) -> list[str]:
-        """List the usernames that contain the search string."""
         like = f"*{request.parameters.get_text('username')}*"
         with translate_login_problems():
             return [user.username for user in self._logins.users.list_users(by=request.identity, like=like)]

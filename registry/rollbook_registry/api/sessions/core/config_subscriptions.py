@@ -35,8 +35,6 @@ _MD5: Final = re.compile(r"[0-9a-f]{32}|")
 
 
 class ConfigRequest(NamedTuple):
-    """A ``subscribeconfig`` message that is waiting for the store."""
-
     subscriptions: TaggedConfigs
     key: ConfigKey
     id: int
@@ -49,8 +47,6 @@ class RequestQueue(Protocol):
 
 
 class ConfigServices(NamedTuple):
-    """The objects that all sessions share to serve configurations."""
-
     center: ConfigCenter
     queue: RequestQueue
     pod_health: PodHealthTable

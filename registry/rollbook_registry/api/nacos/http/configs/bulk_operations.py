@@ -100,8 +100,6 @@ class _Existed(Exception):  # noqa: N818  # used for control flow, not as an err
 
 
 class _Report:
-    """The outcome of an import or clone."""
-
     def __init__(self) -> None:
         self.succeeded = 0
         self.skipped: list[ConfigKey] = []
@@ -270,7 +268,6 @@ class ConfigTransferHandlers:
     async def _publish_all(
         self, request: RequestContext, configs: Iterable[NewConfig], policy: str, report: _Report
     ) -> None:
-        """Publish configurations, and record the outcome for each of them in the report."""
         await self._center.confirm_current()
         is_aborted = False
         batches = split_into_batches(configs, MAX_CONCURRENT_WRITES, lambda config: config.size)

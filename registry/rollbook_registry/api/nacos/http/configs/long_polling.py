@@ -70,8 +70,6 @@ def parse_listened_configs(text: str) -> list[ListenedConfig]:
 
 
 class PollingListener(ConfigListener):
-    """A long poll that is waiting for a change."""
-
     is_poll = True
 
     __slots__ = ("changed_keys", "woken")

@@ -278,7 +278,6 @@ def describe_gray_releases(center: ConfigCenter, configs: Iterable[StoredConfig]
 
 
 def warn_of_gray_releases(center: ConfigCenter, configs: Iterable[StoredConfig]) -> list[Phrase]:
-    """Return a warning about the gray releases of the given configurations, if there are any."""
     keys = (config.key.config for config in configs)
     return _describe_gray_keys([key for key in keys if center.catalog.gray_versions(key)])
 
