@@ -14,6 +14,7 @@ exist, is not reported as a change, and appears in no list of versions.
 """
 
 import bisect
+import dataclasses
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
@@ -65,19 +66,17 @@ class CatalogGrowth(NamedTuple):
     size: int
 
 
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class _Version:
     """The records of one version. ``served`` holds the latest metadata and content that match each other."""
 
-    __slots__ = ("content", "content_md5", "history", "history_bytes", "record", "record_bytes", "served")
-
-    def __init__(self) -> None:
-        self.record: ConfigRecord | None = None
-        self.record_bytes = 0
-        self.content = b""
-        self.content_md5 = ""
-        self.served: StoredConfig | None = None
-        self.history: dict[int, HistoryRecord] = {}  # oldest first
-        self.history_bytes = 0
+    record: ConfigRecord | None = None
+    record_bytes: int = 0
+    content: bytes = b""
+    content_md5: str = ""
+    served: StoredConfig | None = None
+    history: dict[int, HistoryRecord] = dataclasses.field(default_factory=dict)  # oldest first
+    history_bytes: int = 0
 
     def replace_entry(self, key: HistoryKey, entry: HistoryRecord | None) -> int:
         """Add, replace, or remove a history entry. Return the change in the history's size, in bytes."""

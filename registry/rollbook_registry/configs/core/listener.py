@@ -1,5 +1,6 @@
 """The base class for clients that watch configurations, and the state that is kept for each subscription."""
 
+import dataclasses
 import itertools
 from typing import ClassVar, NamedTuple
 
@@ -11,6 +12,7 @@ from rollbook_registry.configs.core.catalog import StoredConfig
 from rollbook_registry.configs.core.gray_release_matching import ANY_CLIENT, ConfigClient
 
 
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class ConfigListener:
     """A connection or request that watches configurations. Each protocol provides a subclass.
 
@@ -28,24 +30,14 @@ class ConfigListener:
 
     is_poll: ClassVar[bool] = False
 
-    __slots__ = ("client", "configs", "identity", "is_application", "name", "peer_ip", "protocol")
-
-    def __init__(
-        self,
-        client: ConfigClient = ANY_CLIENT,
-        *,
-        identity: ClientIdentity = UNRESTRICTED_CLIENT,
-        name: str = "",
-        protocol: str = "",
-        is_application: bool = True,
-    ) -> None:
-        self.is_application = is_application
-        self.client = client
-        self.identity = identity
-        self.name = name
-        self.protocol = protocol
-        self.peer_ip = ""
-        self.configs: dict[ConfigKey, ListenerState] = {}
+    client: ConfigClient = ANY_CLIENT
+    _: dataclasses.KW_ONLY
+    identity: ClientIdentity = UNRESTRICTED_CLIENT
+    name: str = ""
+    protocol: str = ""
+    is_application: bool = True
+    peer_ip: str = ""
+    configs: dict[ConfigKey, ListenerState] = dataclasses.field(default_factory=dict)
 
     def describe_client(self) -> str:
         """Return the name to display in lists of listeners."""

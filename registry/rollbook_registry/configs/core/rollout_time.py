@@ -1,20 +1,19 @@
 """Measures rollout time: how long it takes until all listeners have confirmed a change."""
 
+import dataclasses
 from collections.abc import Callable
 
 from rollbook.model.configs import ConfigKey
 from rollbook_registry.configs.core.listener import ConfigListener
 
 
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class _Rollout:
-    __slots__ = ("begun_at", "notified", "notifying", "waiting")
-
-    def __init__(self, begun_at: float) -> None:
-        self.begun_at = begun_at
-        self.notifying = 0
-        """The number of notification rounds that are still in progress."""
-        self.notified = False
-        self.waiting: set[ConfigListener] = set()
+    begun_at: float
+    notifying: int = 0
+    """The number of notification rounds that are still in progress."""
+    notified: bool = False
+    waiting: set[ConfigListener] = dataclasses.field(default_factory=set)
 
 
 class Rollouts:

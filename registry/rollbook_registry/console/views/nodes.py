@@ -4,6 +4,7 @@ The catalog has no index by Kubernetes node, so both pages scan all instances an
 operator's entry for each pod.
 """
 
+import dataclasses
 from typing import Final, NamedTuple
 
 from rollbook.model import Instance
@@ -38,17 +39,15 @@ class NodeView(NamedTuple):
     pages: PageNumbers
 
 
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class _PodPlace:
     """Running totals for the pods that share a Kubernetes namespace and a node."""
 
-    __slots__ = ("found", "healthy", "instances", "node", "pods")
-
-    def __init__(self, node: str, found: list[tuple[ServiceKey, Instance]] | None) -> None:
-        self.node = node
-        self.found = found
-        self.pods: set[str] = set()
-        self.instances = 0
-        self.healthy = 0
+    node: str
+    found: list[tuple[ServiceKey, Instance]] | None
+    pods: set[str] = dataclasses.field(default_factory=set)
+    instances: int = 0
+    healthy: int = 0
 
 
 class NodeScan:

@@ -8,6 +8,7 @@ registry process and ``n`` increases with every change to any service. The diges
 copy and request the full list if the copy is wrong.
 """
 
+import dataclasses
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
@@ -52,16 +53,14 @@ class ListEncoding(Protocol):
     def subprotocol(self) -> str: ...
 
 
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class EncodedList:
     """A cache of the frames for a service's current version, keyed by base version and form."""
 
-    __slots__ = ("_initial_sync_complete", "_version", "changed_at", "encoded_frames")
-
-    def __init__(self) -> None:
-        self.changed_at = 0.0
-        self.encoded_frames: dict[tuple[int, str, bool], bytes] = {}
-        self._version = NO_VERSION
-        self._initial_sync_complete = False
+    changed_at: float = 0.0
+    encoded_frames: dict[tuple[int, str, bool], bytes] = dataclasses.field(default_factory=dict)
+    _version: int = NO_VERSION
+    _initial_sync_complete: bool = False
 
     def frames_for_version(
         self, version: int, *, initial_sync_complete: bool

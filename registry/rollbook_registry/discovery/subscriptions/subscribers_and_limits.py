@@ -1,5 +1,6 @@
 """Subscribers, the limits on their subscriptions and patterns, and the state of each subscription."""
 
+import dataclasses
 import math
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
@@ -182,6 +183,7 @@ class Topic(EncodedList):
         self.subscriptions: dict[Subscription, None] = {}
 
 
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class Subscription:
     """One subscriber's delivery state for one service.
 
@@ -196,29 +198,14 @@ class Subscription:
         pending_at: Time of the first change that is waiting behind the frame in flight.
     """
 
-    __slots__ = (
-        "acked_version",
-        "by_name",
-        "changed_at",
-        "ended",
-        "hides_secrets",
-        "pending_at",
-        "sent_basis",
-        "sent_digest",
-        "sent_version",
-        "subscriber",
-        "topic",
-    )
-
-    def __init__(self, subscriber: Subscriber, topic: Topic) -> None:
-        self.subscriber = subscriber
-        self.topic = topic
-        self.by_name = False
-        self.ended = False
-        self.hides_secrets = False
-        self.sent_version = NO_VERSION
-        self.acked_version = NO_VERSION
-        self.sent_basis: int | None = None
-        self.sent_digest: int | None = None
-        self.changed_at: float | None = None
-        self.pending_at: float | None = None
+    subscriber: Subscriber
+    topic: Topic
+    by_name: bool = False
+    ended: bool = False
+    hides_secrets: bool = False
+    sent_version: int = NO_VERSION
+    acked_version: int = NO_VERSION
+    sent_basis: int | None = None
+    sent_digest: int | None = None
+    changed_at: float | None = None
+    pending_at: float | None = None
