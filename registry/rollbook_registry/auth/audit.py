@@ -78,11 +78,8 @@ def forward_audit_events(listener: AuditListener | None) -> Iterator[None]:
     The listener receives the fields of each logged event, and whether the request had an effect. It is found
     through a context variable, so registries that share a process do not see each other's events.
     """
-    token = _LISTENER.set(listener)
-    try:
+    with _LISTENER.set(listener):
         yield
-    finally:
-        _LISTENER.reset(token)
 
 
 def classify_status(status: int) -> AuditResult:

@@ -122,7 +122,9 @@ class ConfigCenter:
             call_soon=lambda function: asyncio.get_running_loop().call_soon(function),
             clock=clock,
             wall=wall,
-            observe_rollout=make_rollout_histogram(metrics).observe if metrics is not None else _ignore_time,
+            observe_rollout=make_rollout_histogram(metrics).observe
+            if metrics is not None
+            else lambda _: None,
             may_be_stale=lambda: record_service.is_unconfirmed,
         )
         self.deliveries = Deliveries(clock)
@@ -384,7 +386,3 @@ class ConfigCenter:
         """
         self._record_service.check_records_known()
         return await self._record_service.confirm_current()
-
-
-def _ignore_time(_: float) -> None:
-    pass

@@ -76,7 +76,7 @@ class EventLoopMonitor:
             self.on_check()
             await asyncio.sleep(CHECK_PERIOD)
             late = max(0.0, time.monotonic() - due)
-            self._metrics.record_loop_lag(late)
+            self._metrics.lateness.observe(late)
             if late > self.max_step:
                 self._log_slow_step(
                     late, cpu=time.process_time() - cpu, collector=self.collector_seconds() - collector

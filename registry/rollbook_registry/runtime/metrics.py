@@ -84,7 +84,7 @@ class RuntimeMetrics:
             "rollbook_collector_found_total",
             "Number of unreachable objects freed by the Python garbage collector",
         )
-        self._lateness = registry.add_latency_histogram(
+        self.lateness = registry.add_latency_histogram(
             "rollbook_loop_lateness_seconds", "Event loop lag, sampled 20 times per second"
         )
         self.slow_callbacks = registry.add_counter(
@@ -96,6 +96,3 @@ class RuntimeMetrics:
         self._pauses[generation].observe(seconds)
         if objects:
             self._found.inc(objects)
-
-    def record_loop_lag(self, seconds: float) -> None:
-        self._lateness.observe(seconds)

@@ -472,9 +472,7 @@ class ConfigCatalog:
     def history(self, key: VersionKey) -> list[HistoryRecord]:
         """Return the earlier versions, newest first."""
         self._check_loaded(key.config)
-        version = self._configs.get(key.config, {}).get(key.gray)
-        if version is None:
-            return []
+        version = self._configs.get(key.config, {}).get(key.gray, _NO_VERSION)
         current = version.record.version if version.record is not None else None
         # A history entry can be written before its successor is committed. Hide it until then.
         return [e for e in reversed(version.history.values()) if current is None or e.version < current]
@@ -519,7 +517,5 @@ class ConfigCatalog:
 
     def expired_history(self, key: VersionKey, now: float) -> list[HistoryKey]:
         """Return the history entries that exceed the retention limits, oldest first."""
-        version = self._configs.get(key.config, {}).get(key.gray)
-        if version is None:
-            return []
+        version = self._configs.get(key.config, {}).get(key.gray, _NO_VERSION)
         return find_expired_entries(key, version.history, size=version.history_bytes, now=now)

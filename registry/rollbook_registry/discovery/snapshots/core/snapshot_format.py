@@ -16,6 +16,7 @@ journal (:mod:`.journal_format`).
 
 import struct
 from collections.abc import Iterable, Iterator
+from itertools import batched
 from typing import Final, NamedTuple
 
 import msgspec
@@ -90,14 +91,8 @@ def _encode_snapshot_parts(
             taken, size = [], 0
     if taken:
         yield _encode_snapshot_frame(_SnapshotBlock(leases=taken))
-    marked: list[PodRecord] = []
-    for pod in pods:
-        marked.append(pod)
-        if len(marked) >= ITEMS_PER_STEP:
-            yield _encode_snapshot_frame(_SnapshotBlock(pods=marked))
-            marked = []
-    if marked:
-        yield _encode_snapshot_frame(_SnapshotBlock(pods=marked))
+    for marked in batched(pods, ITEMS_PER_STEP, strict=False):
+        yield _encode_snapshot_frame(_SnapshotBlock(pods=list(marked)))
     yield LENGTH.pack(0)
 
 
