@@ -12,8 +12,6 @@ import time
 from collections.abc import AsyncIterator
 from typing import Final, Protocol
 
-from prometheus_client import CollectorRegistry
-
 from benchmarks.harness.comparison import Options
 from benchmarks.harness.process import BaselineServer
 from benchmarks.harness.report import Result, Row, Spread
@@ -25,6 +23,7 @@ from rollbook_registry.discovery.checks.checker import ActiveHealthChecker
 from rollbook_registry.discovery.checks.core.verdict import ProbeOutcome
 from rollbook_registry.discovery.checks.metrics import CheckMetrics
 from rollbook_registry.discovery.checks.probes import Prober
+from rollbook_registry.runtime.metrics import MetricsRegistry
 
 CONCURRENCY: Final = 100
 """The registry's default number of concurrent checks, which the baseline also uses."""
@@ -46,7 +45,7 @@ class _Meter(CheckMetrics):
     """Counts check outcomes for the benchmark, in addition to updating the registry's metrics."""
 
     def __init__(self, done: collections.Counter[str]) -> None:
-        super().__init__(CollectorRegistry())
+        super().__init__(MetricsRegistry())
         self._done = done
 
     def record_check_result(self, kind: str, finding: ProbeOutcome | str, seconds: float) -> None:

@@ -255,9 +255,8 @@ def test_a_blocking_step_is_counted_and_logged_with_its_function():
         f"""
         import asyncio, sys
         sys.path[:0] = {sys.path!r}
-        from prometheus_client import CollectorRegistry
         from rollbook_common.program import logs
-        from rollbook_registry.runtime.metrics import RuntimeMetrics
+        from rollbook_registry.runtime.metrics import MetricsRegistry, RuntimeMetrics
         from rollbook_registry.runtime import loop_monitor
         from test_runtime import block_event_loop
 
