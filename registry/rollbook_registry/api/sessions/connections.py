@@ -398,14 +398,7 @@ class SessionConnection(SessionTransport):
         self.is_caller = identity.role not in {Role.BRIDGE, Role.OPERATOR}
         self.follows_splits: bool | None = None
         self.idle_since = -math.inf
-        self.session = RegistrySession(
-            context,
-            identity,
-            codec=encoding.codec,
-            transport=self,
-            config_services=config_services,
-            access=access,
-        )
+        self.session = RegistrySession(context, identity, encoding.codec, self, config_services, access)
 
     @property
     def last_message_at(self) -> float:

@@ -30,6 +30,7 @@ class KnownList(NamedTuple):
 NO_LIST: Final = KnownList()
 
 
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class Subscriber:
     """Base class for clients that receive frames through ``send_frame`` while they are not ``blocked``.
 
@@ -48,36 +49,19 @@ class Subscriber:
     is_caller = True
     """Whether the client sends requests to the services that it subscribes to by name."""
 
-    __slots__ = (
-        "blocked",
-        "can_read",
-        "denied_names",
-        "encoding",
-        "feeds_proxies",
-        "has_denied_matches",
-        "has_omitted_services",
-        "hides_secrets",
-        "max_patterns",
-        "max_subscriptions",
-        "patterns",
-        "subscriptions",
-    )
-
-    def __init__(
-        self, encoding: ListEncoding, *, max_subscriptions: float = math.inf, max_patterns: float = math.inf
-    ) -> None:
-        self.encoding = encoding
-        self.max_subscriptions = max_subscriptions
-        self.max_patterns = max_patterns
-        self.blocked = False
-        self.feeds_proxies = False
-        self.subscriptions: dict[ServiceKey, Subscription] = {}
-        self.patterns: tuple[Pattern, ...] = ()
-        self.has_omitted_services = False
-        self.can_read: ServiceFilter = any_service
-        self.hides_secrets: ServiceFilter = no_service
-        self.denied_names: dict[ServiceKey, None] | None = None
-        self.has_denied_matches = False
+    encoding: ListEncoding
+    _: dataclasses.KW_ONLY
+    max_subscriptions: float = math.inf
+    max_patterns: float = math.inf
+    blocked: bool = False
+    feeds_proxies: bool = False
+    subscriptions: dict[ServiceKey, Subscription] = dataclasses.field(default_factory=dict)
+    patterns: tuple[Pattern, ...] = ()
+    has_omitted_services: bool = False
+    can_read: ServiceFilter = any_service
+    hides_secrets: ServiceFilter = no_service
+    denied_names: dict[ServiceKey, None] | None = None
+    has_denied_matches: bool = False
 
     def send_frame(self, data: bytes) -> None:
         raise NotImplementedError

@@ -3,6 +3,7 @@
 A draining sidecar uses a barrier to learn when all callers have seen that its pod is out of service.
 """
 
+import dataclasses
 import math
 from collections.abc import Callable, Iterable, Mapping
 
@@ -27,12 +28,10 @@ class BarrierHold:
         return key in self._services or any(pattern.matches(key) for pattern in self._patterns)
 
 
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class _Barrier[S]:
-    __slots__ = ("on_acknowledged", "waiting")
-
-    def __init__(self, waiting: set[S], on_acknowledged: Callable[[], None]) -> None:
-        self.waiting = waiting
-        self.on_acknowledged = on_acknowledged
+    waiting: set[S]
+    on_acknowledged: Callable[[], None]
 
 
 class VersionBarriers[S]:

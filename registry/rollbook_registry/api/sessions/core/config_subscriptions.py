@@ -5,6 +5,7 @@ performs no I/O. While a client is not reading, only the keys of changed configu
 latest content is sent when the client catches up.
 """
 
+import dataclasses
 import re
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
@@ -52,20 +53,16 @@ class ConfigServices(NamedTuple):
     pod_health: PodHealthTable
 
 
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class SessionConfigs:
     """The configuration subscriptions of one session, grouped by gray release tag."""
 
-    __slots__ = ("_by_tag", "_count", "_emptied_tags", "_identity", "_services", "_transport")
-
-    def __init__(
-        self, services: ConfigServices, identity: ClientIdentity, transport: SessionTransport
-    ) -> None:
-        self._services = services
-        self._identity = identity
-        self._transport = transport
-        self._by_tag: dict[str, TaggedConfigs] = {}
-        self._count = 0
-        self._emptied_tags: dict[str, None] = {}
+    _services: ConfigServices
+    _identity: ClientIdentity
+    _transport: SessionTransport
+    _by_tag: dict[str, TaggedConfigs] = dataclasses.field(default_factory=dict)
+    _count: int = 0
+    _emptied_tags: dict[str, None] = dataclasses.field(default_factory=dict)
 
     def handle_subscribe(self, frame: protocol.SubscribeConfig) -> None:
         center = self._services.center

@@ -7,6 +7,7 @@ A handler returns steps if its message is too large for one event loop iteration
 the session's later messages wait in a backlog, so the client sees its messages take effect in order.
 """
 
+import dataclasses
 import itertools
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -51,6 +52,7 @@ from rollbook_registry.discovery.bulk_writes import (
     deregister_in_steps,
     register_in_steps,
 )
+from rollbook_registry.discovery.registry import Registry
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import KnownList
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.events import EventReason
@@ -69,12 +71,10 @@ MAX_LEASE_TERM: Final = 2**53
 _NOTHING_DOWN: Final[frozenset[EntryRef]] = frozenset()
 
 
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class _PendingBarrier:
-    __slots__ = ("remove", "timer")
-
-    def __init__(self) -> None:
-        self.timer: Timer | None = None
-        self.remove: Callable[[], int] | None = None
+    timer: Timer | None = None
+    remove: Callable[[], int] | None = None
 
     def cancel_barrier(self) -> int:
         """Cancel the barrier, and return the number of acknowledgments that were still missing."""
@@ -86,6 +86,7 @@ class _PendingBarrier:
         return remove() if remove is not None else 0
 
 
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class RegistrySession:
     """The registry's side of one connection: its identity, its barriers, and its hold on a lease.
 
@@ -97,57 +98,31 @@ class RegistrySession:
     for every sidecar, so the class uses slots and creates rarely used state on demand.
     """
 
-    __slots__ = (
-        "_access",
-        "_backlog",
-        "_barriers",
-        "_codec",
-        "_config_services",
-        "_configs",
-        "_context",
-        "_ended_pods_sent",
-        "_heartbeat_counts",
-        "_held",
-        "_identity",
-        "_is_ending",
-        "_is_operator",
-        "_operator_epoch",
-        "_registry",
-        "_transport",
-        "lease",
-    )
+    _context: ApiContext
+    _identity: ClientIdentity
+    _codec: protocol.FrameCodec
+    _transport: SessionTransport
+    _config_services: ConfigServices | None = None
+    _access: ServiceAccess | None = None  # given only if service permissions are enforced
 
-    def __init__(
-        self,
-        context: ApiContext,
-        identity: ClientIdentity,
-        *,
-        codec: protocol.FrameCodec,
-        transport: SessionTransport,
-        config_services: ConfigServices | None = None,
-        access: ServiceAccess | None = None,
-    ) -> None:
-        """``access`` is given only if service permissions are enforced."""
-        self._access = access
-        if access is not None:
-            transport.can_read = access.make_live_filter(identity)
-        transport.hides_secrets = context.service_access.make_secret_filter(identity)
-        self._context = context
-        self._registry = context.registry
-        self._identity = identity
-        self._codec = codec
-        self._transport = transport
-        self._is_operator = False
-        self._operator_epoch = 0
-        self._ended_pods_sent = False
-        self._barriers: set[_PendingBarrier] | None = None  # created lazily to save memory
-        self._config_services = config_services
-        self._configs: SessionConfigs | None = None  # most sessions use no configurations
-        self._held: HeldRequests | None = None
-        self._backlog: deque[bytes | str] | None = None
-        self._is_ending = False
-        self.lease: LeaseId | None = None
-        self._heartbeat_counts = context.metrics.heartbeats.counts
+    _is_operator: bool = False
+    _operator_epoch: int = 0
+    _ended_pods_sent: bool = False
+    _barriers: set[_PendingBarrier] | None = None  # created lazily to save memory
+    _configs: SessionConfigs | None = None  # most sessions use no configurations
+    _held: HeldRequests | None = None
+    _backlog: deque[bytes | str] | None = None
+    _is_ending: bool = False
+    lease: LeaseId | None = None
+    _registry: Registry = dataclasses.field(init=False)
+    _heartbeat_counts: dict[tuple[str, ...], int] = dataclasses.field(init=False)
+
+    def __post_init__(self) -> None:
+        if self._access is not None:
+            self._transport.can_read = self._access.make_live_filter(self._identity)
+        self._transport.hides_secrets = self._context.service_access.make_secret_filter(self._identity)
+        self._registry = self._context.registry
+        self._heartbeat_counts = self._context.metrics.heartbeats.counts
 
     @property
     def client_identity(self) -> ClientIdentity:

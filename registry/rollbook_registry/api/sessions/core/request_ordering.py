@@ -4,6 +4,7 @@ Only requests that change subscriptions to services have to wait. Heartbeats, re
 acknowledgments overtake them, so that a slow pattern cannot make the client's instances or session expire.
 """
 
+import dataclasses
 from collections import deque
 from collections.abc import Iterator
 from typing import Final
@@ -18,6 +19,7 @@ ORDERED_FRAMES: Final = (protocol.Follow, protocol.Unfollow, protocol.Subscribe,
 _FRAME_OVERHEAD_BYTES: Final = 256
 
 
+@dataclasses.dataclass(slots=True, eq=False, repr=False)
 class HeldRequests:
     """The requests that are waiting.
 
@@ -25,12 +27,9 @@ class HeldRequests:
         is_blocked: Whether an earlier request is still running.
     """
 
-    __slots__ = ("_bytes", "_frames", "is_blocked")
-
-    def __init__(self) -> None:
-        self._frames: deque[tuple[protocol.ClientFrame, int]] = deque()
-        self._bytes = 0
-        self.is_blocked = True
+    _frames: deque[tuple[protocol.ClientFrame, int]] = dataclasses.field(default_factory=deque)
+    _bytes: int = 0
+    is_blocked: bool = True
 
     def __len__(self) -> int:
         return len(self._frames)

@@ -46,9 +46,9 @@ class RecordingConfigTransport(SessionTransport):
         self.session = RegistrySession(
             make_api_context(harness.registry),
             identity,
-            codec=CODEC,
-            transport=self,
-            config_services=harness.services,
+            CODEC,
+            self,
+            harness.services,
         )
 
     @property

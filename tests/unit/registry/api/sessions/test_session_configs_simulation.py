@@ -36,9 +36,9 @@ class Connection(SessionTransport):
         self.session = RegistrySession(
             make_api_context(simulation.registry),
             UNRESTRICTED_CLIENT,
-            codec=CODEC,
-            transport=self,
-            config_services=simulation.services,
+            CODEC,
+            self,
+            simulation.services,
         )
 
     def send_frame(self, data):

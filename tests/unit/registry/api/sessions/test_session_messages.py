@@ -34,9 +34,7 @@ class RecordingSessionClient(Subscriber):
         self.harness = harness
         self.received = []
         self.timers = []
-        self.session = RegistrySession(
-            make_api_context(harness.registry), UNRESTRICTED_CLIENT, codec=CODEC, transport=self
-        )
+        self.session = RegistrySession(make_api_context(harness.registry), UNRESTRICTED_CLIENT, CODEC, self)
 
     def send_frame(self, data):
         self.received.append(CODEC.decode_registry_frame(data))
