@@ -250,7 +250,7 @@ async def test_ending_sessions_does_not_depend_on_the_clocks_of_replicas(start, 
         async def start_replica(skew):
             replica = await start(**options, etcd_endpoints=(url,), data_dir=tmp_path / str(skew))
             stack.push_async_callback(replica.server._stack.aclose)
-            replica.server.user_sessions._wall = lambda: time.time() + skew
+            replica.server.user_sessions.wall = lambda: time.time() + skew
             return replica
 
         ahead, behind = await start_replica(3600), await start_replica(-3600)

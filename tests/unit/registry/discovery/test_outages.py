@@ -338,7 +338,7 @@ async def test_retention_ends_an_outage_unless_there_are_subscribers(start):
     for service in ("orders", "forgotten"):
         expire(registry, register(registry, service=service))
     assert len(list_down(registry)) == 2
-    registry.core.outages._wall = lambda: time.time() + 600.0
+    registry.core.outages.wall = lambda: time.time() + 600.0
     await wait_for_down(registry, orders=("expired", 1))
 
 

@@ -310,7 +310,7 @@ def test_anonymous_client_gets_health_checks_only_for_its_own_address(made_by, s
 async def test_anonymous_client_cannot_probe_other_hosts_through_health_checks(launch, monkeypatch):
     registry = await launch()
     probed = []
-    monkeypatch.setattr(registry.server.checker, "_probe", probed.append)
+    monkeypatch.setattr(registry.server.checker, "probe", probed.append)
     nacos = Nacos(registry)
     await nacos.ok("POST", "/ns/instance", **{**PERSISTENT, "ip": "127.0.0.2"})
     (instance,) = await _hosts(nacos)

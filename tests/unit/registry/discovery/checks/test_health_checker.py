@@ -356,7 +356,7 @@ async def test_simultaneous_verdicts_are_reported_together(harness):
     for n in range(1, 51):
         harness.define(n)
     calls = []
-    harness.checker._report = calls.append
+    harness.checker.report = calls.append
     await harness.start_checks(*range(1, 51))
     await harness.complete_probes()
     assert [len(call) for call in calls] == [50]

@@ -128,7 +128,7 @@ async def test_an_outdated_file_does_not_report_a_service_that_has_recovered(sta
 async def test_retention_includes_the_time_before_the_restart(start, file):
     registry = await start(**FAST, outage_retention=1e-6)
     assert list_down(registry) == []
-    registry.core.outages._wall = lambda: time.time() + RECONNECTION_GRACE
+    registry.core.outages.wall = lambda: time.time() + RECONNECTION_GRACE
     await until(lambda: b"orders" not in file.read_bytes())
 
 

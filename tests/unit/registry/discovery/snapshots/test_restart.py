@@ -106,7 +106,7 @@ async def test_concurrent_deregistrations_are_journaled_before_their_responses(s
     registry = await start()
     for port in range(1, 41):
         await registry.request("POST", "/services/orders/instances", json={"ip": "10.0.0.1", "port": port})
-    registry.server.snapshots._is_catalog_complete = lambda: False  # no snapshot replaces the journal
+    registry.server.snapshots.is_catalog_complete = lambda: False  # no snapshot replaces the journal
 
     async def deregister(port):
         if port % 2:

@@ -502,7 +502,7 @@ async def test_long_journal_triggers_a_snapshot_and_is_limited_in_size(start_har
 async def test_periodic_saving_survives_an_unexpected_exception(start_harness, monkeypatch):
     monkeypatch.setattr(save_and_load, "MIN_PAUSE", 0.01)
     harness = await start_harness(interval=0.01)
-    leases = harness.snapshots._leases
+    leases = harness.snapshots.leases
     calls = []
 
     def wrong():
@@ -511,7 +511,7 @@ async def test_periodic_saving_survives_an_unexpected_exception(start_harness, m
             raise KeyError("a mistake")
         return leases()
 
-    harness.snapshots._leases = wrong
+    harness.snapshots.leases = wrong
     running = asyncio.create_task(harness.snapshots.save_snapshots_periodically())
     harness.register("a", 1)
     async with asyncio.timeout(TIMEOUT):
@@ -527,13 +527,13 @@ async def test_canceled_save_keeps_the_previous_snapshot_and_is_redone_on_close(
     assert await harness.snapshots.save_snapshot()
     harness.register("b", 2)
     reached = asyncio.Event()
-    leases = harness.snapshots._leases
+    leases = harness.snapshots.leases
 
     def slow():
         reached.set()
         yield from leases()
 
-    harness.snapshots._leases = slow
+    harness.snapshots.leases = slow
     saving = asyncio.create_task(harness.snapshots.save_snapshot())
     await reached.wait()
     saving.cancel()
