@@ -146,7 +146,7 @@ async def test_the_editor_never_publishes_a_mask(registry, ann):
     assert ann.form()["text"] == "password: hunter1\na: 1\n"
     for _ in range(2):
         page = await ann.submit(text=f"password: {MASK.decode()}\na: 2\n", step="publish")
-        assert "Line 1 of text contains the mask" in page
+        assert "Line 1 of content contains the mask" in page
     assert registry.server.configs.catalog.find_config(make_config_key("app.yaml")).record.version == 1
 
 
