@@ -6,6 +6,7 @@ page's token, so the viewer sees the page once more, with the name of the accoun
 """
 
 import contextlib
+import functools
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
@@ -16,7 +17,7 @@ from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook_registry.api.nacos.http.configs.zip_uploads import read_upload
 from rollbook_registry.api.serving.middleware import IDENTITY_KEY
 from rollbook_registry.api.serving.multipart_forms import MULTIPART
-from rollbook_registry.configs.parse_and_diff_queue import RequestQueue
+from rollbook_registry.configs.parse_and_diff_queue import RequestQueue, run_by_size
 from rollbook_registry.console.framework.forms import MAX_CONTENT_FORM_BYTES, read_form
 from rollbook_registry.console.framework.rendering import Renderer
 from rollbook_registry.console.framework.sessions_and_csrf import (
@@ -84,7 +85,8 @@ class Drafts:
             with contextlib.suppress(Problem):
                 self._sessions.check_form_token(request, str(submitted.pop(FORM_TOKEN_FIELD, "")))
             needs_file = submitted.pop("file", None) is not None
-            if sum(map(len, submitted.values())) > MAX_CONTENT_FORM_BYTES:
+            size = sum(map(len, submitted.values()))
+            if size > MAX_CONTENT_FORM_BYTES:
                 raise web.HTTPRequestEntityTooLarge(MAX_CONTENT_FORM_BYTES)
             view = DraftView(
                 problem=problem,
@@ -100,9 +102,11 @@ class Drafts:
                 form_token=self._sessions.make_form_token(request),
             )
             status = problem.status if problem is not None else web.HTTPUnauthorized.status_code
-            return self._renderer.render_page(
-                "draft.html", view, viewer=request[IDENTITY_KEY], path=request.path, status=status
+            render = functools.partial(
+                self._renderer.render_page, viewer=request[IDENTITY_KEY], path=request.path, status=status
             )
+            # Rendering in a thread also suspends this task, so waiting forms cannot run back to back.
+            return await run_by_size(size, render, "draft.html", view)
 
 
 async def _read_any_form(request: web.Request) -> dict[str, str | bytes]:
