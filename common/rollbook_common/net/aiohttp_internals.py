@@ -311,6 +311,12 @@ def is_writing_paused(protocol: ServerProtocol) -> bool:
     return protocol.writing_paused
 
 
+def discard_request_data(request: web.BaseRequest) -> None:
+    """Free the body and the state of a finished request, which aiohttp keeps until the next one arrives."""
+    request.clear()
+    request._read_bytes = None  # noqa: SLF001
+
+
 def detach_connection(protocol: ServerProtocol, successor: asyncio.Protocol) -> None:
     """Make aiohttp leave an upgraded connection open, and pass on the data that it has already read."""
     protocol.keep_alive(val=False)

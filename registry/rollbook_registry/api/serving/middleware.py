@@ -18,6 +18,7 @@ from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem, bad_value
 from rollbook.model.limits import MAX_BODY_BYTES
 from rollbook.model.records import EPOCH_HEADER
 from rollbook_common.api.rejections import PROBE_HEADER
+from rollbook_common.net.aiohttp_internals import discard_request_data
 from rollbook_common.net.browser_origin import check_browser_origin, is_allowed_host
 from rollbook_registry.api.context import ApiContext
 from rollbook_registry.api.declarations.api_request import make_large_body_error
@@ -171,12 +172,15 @@ async def handle_errors(request: web.Request, handler: Handler) -> web.StreamRes
 
 async def _call_handler(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Call the handler, and apply the limit of `UnsentResponses` if its response is large."""
+    # aiohttp handles each request in a task, which ends when the response has been drained.
+    task = cast("asyncio.Task[object]", asyncio.current_task())
+    if request.content.total_bytes > LARGE_RESPONSE_BYTES or not request.content.is_eof():
+        task.add_done_callback(lambda _: discard_request_data(request))
     response = await handler(request)
     body, size = _measure_body(response)
     if size <= LARGE_RESPONSE_BYTES or (connection := get_connection(request)) is None:
         return response
-    # aiohttp handles each request in a task, which ends when the response has been drained.
-    task, unsent = cast("asyncio.Task[object]", asyncio.current_task()), connection.monitor.unsent
+    unsent = connection.monitor.unsent
     task.add_done_callback(lambda _: unsent.release(connection, task))
     if request.method not in {"GET", "HEAD"}:
         # This request cannot be repeated, so it cannot wait. Only the result of a change must be delivered.

@@ -276,13 +276,16 @@ async def test_unread_draft_pages_never_exceed_the_limit_or_delay_readers(regist
     assert (await raw.answer())[0] == 403
 
 
-async def test_an_open_connection_does_not_keep_a_page_that_it_has_read(registry, connect):
+async def test_an_open_connection_keeps_neither_its_form_nor_the_page_that_it_has_read(registry, connect):
     raw, body = await connect(registry.server.http_port), b"text=" + b"%22" * 300_000
     await raw.say(DRAFT % len(body) + body)
     assert len((await raw.answer())[1]) > SIZE
     await until(lambda: not registry.server.connection_monitor.unsent.total_bytes)
     responses = [each for each in gc.get_objects() if type(each) is web.Response]
     assert not [each for each in responses if isinstance(each.body, bytes) and b"&#34;" * 1000 in each.body]
+    requests = [each for each in gc.get_objects() if type(each) is web.Request and each.method == "POST"]
+    assert requests
+    assert not [each for each in requests if each._read_bytes or len(each)]
 
 
 async def test_a_reset_frees_an_unread_page_without_the_garbage_collector(registry, connect):
