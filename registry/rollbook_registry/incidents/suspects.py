@@ -102,7 +102,8 @@ class SuspectFinder:
         uids = [uid for each in evidence for uid in each.pods]
         used = (await self._ask(UsageQuestion(pods=uids))).pod_configs if uids else []
         failures = self._list_failure_times(key, usage.workloads)
-        times = FailureTimes(NEVER, NEVER, _find_cleared_at(evidence), math.inf, failures)
+        starts = [at for each in evidence for at in each.starts]
+        times = FailureTimes(NEVER, NEVER, _find_cleared_at(evidence), math.inf, failures, starts=starts)
         found.instance_failed_at = self._find_last_instance_failure(key)
         changes = [
             *await self._list_configs(viewer, key, times, usage, [config for _, config in used]),
@@ -174,8 +175,9 @@ class SuspectFinder:
             failures = self._list_failure_times(key, workloads)
             trials = [e.tried_at for e in workloads.failing if key in e.services and e.tried_at is not None]
             tried_at = max(trials, default=math.inf)
+            starts = [at for each in affected for at in each.starts]
             times = FailureTimes(
-                failure.since, service.latest, cleared_at, failures=failures, tried_at=tried_at
+                failure.since, service.latest, cleared_at, failures=failures, tried_at=tried_at, starts=starts
             )
             suspects = list(_list_rollouts(key, times, workloads, evidence, failure.pods))
             if not affected or not all(each.never_ran for each in affected):

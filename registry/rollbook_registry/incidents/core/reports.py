@@ -60,6 +60,7 @@ class WorkloadEvidence(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         cleared_at: The latest start of a container that then stayed ready for a minute, or 0 if unknown.
+        starts: The recent starts of such containers.
         untested: The revisions that are newer than the last one with such a container.
         never_ran: Whether no failing pod has ever run. If no pod is failing, this applies to all pods.
         pods: The UIDs of a few current pods, and of the pods that failed most recently.
@@ -71,6 +72,7 @@ class WorkloadEvidence(msgspec.Struct, frozen=True, kw_only=True):
     services: tuple[ServiceKey, ...]
     is_failing: bool
     cleared_at: float
+    starts: list[float] = []
     untested: list[str]
     never_ran: bool
     pods: list[str]

@@ -40,6 +40,7 @@ class FailureTimes(NamedTuple):
         window: The length of the period before the failure in which any change is a suspect.
         failures: The recent times at which an instance or a workload of the service began to fail.
         tried_at: If containers are crashing, the latest start of one that then failed.
+        starts: The recent starts of containers that then stayed ready for a minute.
     """
 
     since: float
@@ -48,6 +49,7 @@ class FailureTimes(NamedTuple):
     window: float = SUSPECT_SECONDS
     failures: Sequence[float] = ()
     tried_at: float = math.inf
+    starts: Sequence[float] = ()
 
     def covers(self, at: float, *, is_untested: bool) -> bool:
         return at <= self.latest and (is_untested or at >= self.since - self.window)
@@ -128,6 +130,7 @@ def choose_version(
     if replaced_tested and not is_repair and at >= times.since - times.window:
         # The rollback may have broken a service that worked, so the version that it replaced is the way back.
         rolled_back.discard(edits[1].md5)
+    started = {next((e.md5 for e in versions if e.changed_at <= at), None) for at in times.starts}
     earlier, seen = [], {suspect.md5, current.md5}
     for successor, record in itertools.pairwise(versions):
         if record.version < suspect.version and not record.is_deleted and record.md5 not in seen:
@@ -136,11 +139,14 @@ def choose_version(
                 EarlierVersion(
                     version=record.version,
                     seconds=successor.changed_at - record.changed_at,
-                    has_started=tested is not None and record.md5 == tested.md5,
+                    has_started=record.md5 in started,
                     is_broken=bool(is_broken(record)),
                     is_undone=record.md5 in rolled_back,
                 )
             )
+    if is_cleared(suspect):
+        # A cleared change is probably not the cause, so offer only versions that are known to work.
+        earlier = [each for each in earlier if each.has_started]
     target = next((each.version for each in earlier if not each.is_undone and not each.is_broken), 0)
     return SuspectVersion(suspect, is_cleared(suspect), is_undone, target, earlier[:MAX_EARLIER_VERSIONS])
 

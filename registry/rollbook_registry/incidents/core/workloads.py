@@ -38,6 +38,7 @@ MAX_FAILING_WORKLOADS: Final = 500
 MAX_LISTED_PODS: Final = 5
 _MAX_SERVICES: Final = 100
 _MAX_MAIN_SERVICES: Final = 5
+_MAX_STARTS: Final = 50
 _MAX_REVISIONS: Final = 10
 
 _RESOLUTION: Final = 1.0
@@ -68,6 +69,7 @@ class _Workload:
         present: The hashes of the revisions that had pods in the previous scan.
         live_at: When the workload was last seen with a pod that was not terminating.
         starts: For each revision, the latest start of a container that then stayed ready for a minute.
+        recent_starts: The most recent values of ``starts``, including those that have been replaced.
     """
 
     services: tuple[ServiceKey, ...]
@@ -79,6 +81,7 @@ class _Workload:
     scanned_at: float = 0.0
     live_at: float = 0.0
     starts: dict[str, float] = dataclasses.field(default_factory=dict)
+    recent_starts: list[float] = dataclasses.field(default_factory=list)
     never_ran: bool = False
     failure: FailingWorkload | None = None
 
@@ -167,6 +170,7 @@ class WorkloadTracker:
         self._update_services(workload, live)
         healthy = [each for _, each in live if each.ready_at and not _find_failure(each, now)]
         _record_starts(workload.starts, healthy, now)
+        workload.recent_starts = sorted({*workload.recent_starts, *workload.starts.values()})[-_MAX_STARTS:]
         self._update_revisions(workload, pods, now)
         self._update_failure(workload, live, now, has_healthy=bool(healthy))
         workload.scanned_at = now
@@ -338,6 +342,7 @@ def _describe_evidence(
         services=workload.services,
         is_failing=workload.failure is not None,
         cleared_at=max(workload.starts.values(), default=0.0),
+        starts=workload.recent_starts,
         untested=hashes[workload.count_cleared(workload.revisions) :],
         never_ran=workload.never_ran,
         pods=[*workload.pods, *workload.failed_pods],

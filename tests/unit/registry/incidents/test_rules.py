@@ -362,6 +362,16 @@ async def test_a_cleared_change_is_never_called_the_cause(scene):
     assert "If you suspect it anyway" in await scene.open()
 
 
+async def test_a_cleared_fix_is_not_rolled_back_to_the_version_that_it_fixed(scene):
+    await scene.publish("pool: 0", age=400)
+    await scene.publish("pool: 2", age=300)
+    await scene.run(age=200, number=1)
+    await scene.run(state="crashing", number=2)
+    (suspect,) = (await explain(scene.registry)).suspects
+    assert (suspect.is_cleared, suspect.change.version, suspect.previous_version) == (True, 3, 1)
+    assert "Roll back to version 1" in await scene.open("/console")
+
+
 async def test_a_service_whose_instances_are_offline_is_brought_online(scene):
     await scene.publish("level: debug")
     async with run_application(scene.registry, "gateway", calls=["orders"]):

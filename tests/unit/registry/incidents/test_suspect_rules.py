@@ -12,6 +12,7 @@ NOW = 1_000_000
 DAY = 86_400
 RUNNING = FailureTimes(NOW, NOW + 100, cleared_at=NOW - 3 * DAY)
 RESTARTED = RUNNING._replace(cleared_at=NOW - 99)
+RESTARTED_TWICE = RESTARTED._replace(starts=[RUNNING.cleared_at, RESTARTED.cleared_at])
 UNKNOWN = RUNNING._replace(cleared_at=0)
 
 FLAPPING = RUNNING._replace(failures=[NOW - 200])
@@ -25,7 +26,14 @@ CASES = {
         (3, 2),
     ),
     "an untested change is a suspect at any age": (RUNNING, {2 * DAY: "b", DAY: "c"}, (3, 2)),
-    "a recent cleared change is a suspect": (RESTARTED, {300: "b"}, (2, 1)),
+    "a recent cleared change is a suspect": (RESTARTED, {300: "b"}, (2, 0)),
+    "a cleared change leads to a version that worked": (RESTARTED_TWICE, {300: "b"}, (2, 1)),
+    "a cleared fix does not lead to the mistake": (RESTARTED_TWICE, {400: "b", 300: "c"}, (3, 1)),
+    "a cleared rollback does not lead to a failed rollback": (
+        RESTARTED_TWICE._replace(latest=NOW + 200),
+        {600: "b", 500: "c", 400: "restore b", 300: "restore c", -20: "d", -40: "restore c"},
+        (7, 1),
+    ),
     "an old cleared change is not": (RESTARTED, {DAY: "b"}, None),
     "without pods, the previous version is restored": (UNKNOWN, {300: "b", 60: "c"}, (3, 2)),
     "without pods, an old change is not a suspect": (UNKNOWN, {DAY: "b"}, None),
