@@ -149,6 +149,35 @@ async def test_leaving_asks_only_if_there_is_a_draft(registry, page):
     assert asked == ["beforeunload"] * 2
 
 
+@pytest.mark.parametrize(("step", "notice"), [("publish", "Published app.yaml"), ("propose", "Proposed")])
+async def test_submitting_a_copy_from_another_namespace_never_asks(registry, page, step, notice):
+    asked = []
+
+    async def leave(dialog):
+        asked.append(dialog.type)
+        await dialog.accept()
+
+    page.on("dialog", leave)
+    await registry.request("PUT", "/configs/app.yaml", data=b"a: 1")
+    await page.goto(f"{registry.url}/console/configs/shop/DEFAULT_GROUP/app.yaml/edit?from_namespace=public")
+    await expect(page.get_by_text("Edit the draft (reveals secrets)")).to_be_visible()
+    for button in (REVIEW, f"button[value={step}]"):
+        async with page.expect_navigation():
+            await page.locator(button).click()
+    await expect(page.locator("main")).to_contain_text(notice)
+    assert asked == []
+
+
+async def test_a_search_neither_asks_nor_discards_a_draft(registry, page):
+    text = await open_editor(registry, page, "a: 1")
+    await text.fill("a: 2")
+    await page.locator("#search").fill("app")
+    async with page.context.expect_page():
+        await page.keyboard.press("Enter")
+    await expect(text).to_have_value("a: 2")
+    await expect(page.locator("#connection")).to_be_hidden()
+
+
 async def test_a_link_leads_to_an_error_far_down(registry, page):
     text = await open_editor(registry, page, make_yaml())
     broken = make_yaml().replace("    port: 6379", "\tport: 6379")

@@ -185,11 +185,11 @@ let downloading = false;
 document.addEventListener("submit", (event) => {
   downloading = "download" in (event.submitter?.dataset ?? {});
   // The first search for a key has to parse the configurations, which can take seconds.
-  if (event.target.matches(".search")) showConnection(messages.searching, true);
+  if (event.target.matches(".search:not([target=_blank])")) showConnection(messages.searching, true);
 });
 window.addEventListener("pageshow", (event) => event.persisted && showConnection(""));
 // The page that holds a rejected submission has its only copy, so ask before it is closed.
-const heldDraft = document.getElementById("draft");
+const heldDraft = document.querySelector("form#draft");
 let isDraftSent = false;
 heldDraft?.addEventListener("submit", () => (isDraftSent = true));
 window.addEventListener("beforeunload", (event) => {

@@ -84,10 +84,15 @@ text.addEventListener("keydown", (event) => {
 
 // --- unpublished drafts --------------------------------------------------------------------------------
 
+const hasDraft = () => "isDraft" in text.dataset || text.value !== text.defaultValue;
+
+// Submitting a form never asks for confirmation, so a search opens in a new tab instead of discarding a draft.
+const search = document.querySelector("form.search");
+search?.addEventListener("submit", () => (search.target = hasDraft() ? "_blank" : ""));
+
 let isSubmitting = false;
 text.form.addEventListener("submit", () => (isSubmitting = true));
 addEventListener("beforeunload", (event) => {
-  const hasDraft = "isDraft" in text.dataset || text.value !== text.defaultValue;
-  if (hasDraft && !isSubmitting) event.preventDefault();
+  if (hasDraft() && !isSubmitting) event.preventDefault();
   isSubmitting = false;
 });
