@@ -100,3 +100,4 @@ async def test_a_read_only_user_sees_only_the_services_of_their_role(start, page
         f"{registry.url}/console/services/prod/DEFAULT_GROUP/payments/instances/10.0.0.7:80/remove"
     )
     await expect(page.get_by_text("ann is not allowed to write service")).to_be_visible()
+    await expect(page.locator("main")).not_to_contain_text("--service-roles")
