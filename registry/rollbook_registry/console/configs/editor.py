@@ -529,11 +529,10 @@ class ConfigEditor:
         if bool(clients) is (to == FORMAL):
             raise Problem(
                 "bad_value",
-                Phrase("specific clients are selected, but the recipients are set to all clients")
+                Phrase("to publish to all clients, clear the tag or IP addresses and deselect any clients")
                 if clients
-                else Phrase("no clients are selected for the gray release"),
+                else Phrase("to publish a gray release, enter a tag or select at least one IP address"),
                 field="clients",
-                accepted=Phrase("at least one IP address or a tag for a gray release, and none otherwise"),
             )
         gray = TAG_PREFIX + check_config_tag(clients, "clients") if to == TAG else to
         target = VersionKey(key, gray)

@@ -332,6 +332,15 @@ async def test_new_recipients_replace_the_opened_release(
     assert await list_releases(send) == ([] if variant == "formal" else [variant])
 
 
+async def test_recipients_that_contradict_the_clients_say_what_to_do(ann, send):
+    await send("PUT", BLUE, DRAFT)
+    await ann.open(f"{APP}/edit?to=tag_blue")
+    page = await ann.submit(to="formal")
+    assert "To publish to all clients, clear the tag" in page
+    assert "Expected:" not in page
+    assert "To publish a gray release, enter a tag" in await ann.submit(to="tag", clients="")
+
+
 async def test_new_recipients_that_have_a_release_require_a_confirmation(ann, send, read):
     await send("PUT", BLUE, DRAFT)
     await send("PUT", "/gray/tag_green", FIX)
