@@ -289,12 +289,16 @@ class RegistryServer(RegistryComponents):
                 effect="the store mixes old and new records, and backups fail",
                 remedy="unless the import is still running, repeat it",
             )
-        await self.logins.users.prepare_first_administrator(settings.nacos_admin_password_file)
+        await self._prepare_first_administrator()
         if settings.has_anonymous_clients:
             await self.record_service.run_when_store_current(
                 lambda: warn_of_unowned_records(self.registry.catalog.durable_records),
                 "records without a creator",
             )
+
+    async def _prepare_first_administrator(self) -> None:
+        """The standalone image overrides this method, because it takes the password from a variable."""
+        await self.logins.users.prepare_first_administrator(self.settings.nacos_admin_password_file)
 
     async def _guard_store(self) -> None:
         if not isinstance(self.record_store, RefusingStore):

@@ -9,14 +9,14 @@ import hashlib
 import re
 from typing import Final
 
-from aiohttp.http import WS_KEY
-
 from rollbook.protocol import CLIENT_HEADER
 from rollbook_common.net.nacos_relay import GRPC_SUBPROTOCOL, HTTP_SUBPROTOCOL
 
 WEBSOCKET_KEY: Final = re.compile(r"[0-9A-Za-z+/]{22}==")
 
 CLIENT_HEADER_NAME: Final = CLIENT_HEADER.lower().encode()
+
+_ACCEPT_SUFFIX: Final = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"  # RFC 6455, section 1.3
 
 _FIXED_HEADERS: Final = {b"upgrade": b"websocket", b"connection": b"Upgrade", b"sec-websocket-version": b"13"}
 _REQUIRED_NAMES: Final = {*_FIXED_HEADERS, b"host", b"sec-websocket-key", b"sec-websocket-protocol"}
@@ -33,7 +33,7 @@ def is_relay_handshake(headers: dict[bytes, bytes]) -> bool:
 
 
 def encode_handshake_response(headers: dict[bytes, bytes]) -> bytes:
-    digest = hashlib.sha1(headers[b"sec-websocket-key"] + WS_KEY, usedforsecurity=False).digest()
+    digest = hashlib.sha1(headers[b"sec-websocket-key"] + _ACCEPT_SUFFIX, usedforsecurity=False).digest()
     return (
         b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
         b"Sec-WebSocket-Accept: %b\r\nSec-WebSocket-Protocol: %b\r\n\r\n"

@@ -32,9 +32,6 @@ class ZonedCaller:
         peer = GrpcPeer(ip, 1, JAVA, pod=pod)
         self.connection = NacosConnection(context, id_=ip, peer=peer, stream=self, clock=time.monotonic)
 
-    async def wait_until_writable(self):
-        pass
-
     def send_payload(self, data):
         self.pushes.append(data)
         ((key, subscription),) = self.connection._subscribers[""].subscriptions.items()

@@ -6,13 +6,12 @@ module also provides helpers for authenticating a request and reading its body.
 """
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final, cast
 
 import msgspec
 import structlog
 from aiohttp import Payload, web
-from aiohttp.typedefs import Handler
 
 from rollbook.errors import PROBLEM_CONTENT_TYPE, Problem, bad_value
 from rollbook.model.limits import MAX_BODY_BYTES
@@ -55,6 +54,7 @@ KNOWN_HOSTS_KEY: Final[web.AppKey[frozenset[str] | None]] = web.AppKey("known_ho
 IDENTITY_KEY: Final = web.RequestKey("identity", ClientIdentity)
 """The identity of a client that the console has already authenticated. It takes precedence over headers."""
 
+type Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 type ErrorEncoder = Callable[[web.Request, Problem], web.Response]
 
 # Error encoders for APIs that have their own error format, keyed by the first path segment.

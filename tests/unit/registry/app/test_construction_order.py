@@ -8,7 +8,7 @@ import pytest
 from rollbook_registry import app
 from rollbook_registry.app.server import RegistryServer
 
-RUNTIME_STATE = {"remaining_allowance", "unlimited_addresses"}
+RUNTIME_STATE = {"remaining_allowance", "started_at", "unlimited_addresses"}
 """Attributes that change while the registry runs, as opposed to dependencies."""
 
 
