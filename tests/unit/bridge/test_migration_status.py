@@ -238,7 +238,9 @@ def test_invalid_flags_are_rejected(flag, message):
 
 
 async def test_the_command_needs_no_extra(cli, fake_nacos):
-    code = "import sys; sys.modules.update(h2=None, google=None); from rollbook_cli.__main__ import main; main()"
+    code = (
+        "import sys; sys.modules.update(h2=None, google=None); from rollbook_cli.__main__ import main; main()"
+    )
     words = ("--at", cli.registry.url, "migration", "status", "--remote", fake_nacos.address)
     status, output, errors = await run_to_completion(sys.executable, "-c", code, *words)
     assert (status, errors) == (0, "")

@@ -41,8 +41,12 @@ class SharePlanner:
         self._plans: dict[ServiceKey, SharePlan] = {}
         self.wall: Callable[[], float] = time.time
         self._changed_services = set(registry.catalog.durable_records.service_settings)
-        for kind in (ServiceChanged, ServiceRemoved):
-            registry.listeners[kind].append(lambda event: self._changed_services.add(event.service))
+        registry.listeners[ServiceChanged].append(lambda event: self._changed_services.add(event.service))
+        registry.listeners[ServiceRemoved].append(self._forget_service)
+
+    def _forget_service(self, event: ServiceRemoved) -> None:
+        self._changed_services.discard(event.service)
+        self._plans.pop(event.service, None)
 
     def find_plan(self, key: ServiceKey) -> SharePlan | None:
         """Return the plan for a service's current version, or ``None`` if no setting affects shares."""
