@@ -140,7 +140,7 @@ def _print_verdicts(setup: str, verdicts: list[tuple[str, bool]]) -> bool:
 
 
 def _run_recoveries(application: str, pods: int, setup: str, given: argparse.Namespace) -> bool:
-    """Restart among the fleet and among half of it, and return whether Rollbook passed and met its target."""
+    """Measure restarts with the whole fleet and half of it. Return whether Rollbook met its target."""
 
     async def measure(run: dict[str, Any]) -> dict[str, Any]:
         result = await measure_restart(setup, application, run["pods"], given)

@@ -36,7 +36,7 @@ SETUPS: Final = {
 """The names of the setups, and their labels in the results."""
 
 REGISTRY_PYTHON: Final = contextvars.ContextVar("REGISTRY_PYTHON", default=sys.executable)
-"""The interpreter that runs the registry. That of another checkout runs that checkout's code."""
+"""The interpreter that runs the registry. Another checkout's interpreter runs that checkout's code."""
 
 OPERATOR_ACCOUNT: Final = "rollbook/operator"
 PRODUCTION_SETTINGS: Final = {

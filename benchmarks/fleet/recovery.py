@@ -10,7 +10,7 @@ FIGURES: Final = {
 }
 
 MAX_GROWTH: Final = 1.15
-"""The highest acceptable ratio between the CPU time for each pod and that of a fleet of half the size."""
+"""The largest factor by which the CPU time per pod may grow when the fleet doubles in size."""
 
 
 def judge(whole: Mapping[str, float], half: Mapping[str, float]) -> list[tuple[str, bool]]:

@@ -15,7 +15,7 @@ Real pauses last several seconds. This pause is long enough for the registry to 
 """
 
 DRAIN_SECONDS: Final = 2.0
-"""The shortest drain with the default settings. A real one first waits for the callers' acknowledgments."""
+"""The shortest drain with the default settings. A real drain first waits for callers to acknowledge it."""
 
 STARTUP_SECONDS: Final = 2.0
 """A real application starts so slowly that its pod's report has reached every replica when it registers."""

@@ -33,7 +33,7 @@ def _time_until_exit(checkout: Path, arguments: list[str]) -> float:
 
 
 async def _compare_get(baseline: Path | None) -> tuple[Spread, Spread]:
-    """Time ``rollbook get``, interleaved with another checkout's, or else with importing its libraries."""
+    """Time ``rollbook get`` against a baseline: another checkout, or just importing its libraries."""
     with Registry(sample_instances.LONG_TIMEOUTS) as registry:
         await sample_instances.register(registry.port, range(sample_instances.PER_SERVICE))
         get = ["-m", "rollbook_cli", "get", "orders-0", "--at", f"127.0.0.1:{registry.port}"]

@@ -1,4 +1,4 @@
-"""The console's advice does no harm, and its forms for services do what they say."""
+"""Tests that the console's advice is safe to follow, and that its service forms work as described."""
 
 import time
 

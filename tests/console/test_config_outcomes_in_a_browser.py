@@ -1,4 +1,4 @@
-"""The configuration forms do what they say, or say that they did not."""
+"""Tests that each configuration form either makes the change that it describes or reports that it did not."""
 
 import pytest
 from playwright.async_api import expect

@@ -77,7 +77,7 @@ def print_result(
 def print_table(
     output: str, items: Sequence[object], rows: Sequence[Sequence[str]], *, nothing: str, names: Iterable[str]
 ) -> None:
-    """Print a list like `print_result`. Its text is a table, or ``nothing`` if there are no items."""
+    """Print a list like `print_result`. The text format is a table, or ``nothing`` for an empty list."""
     print_result(output, items, lambda: format_table(rows) if items else nothing, names=lambda: names)
 
 

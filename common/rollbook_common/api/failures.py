@@ -19,7 +19,7 @@ POD_PROBLEMS: Final = {
 """The words that follow the name of a pod, for each of its possible problems."""
 
 RECOVERY_TIME: Final = 60.0
-"""Seconds for which a container must stay up to end a failure or to clear a change.
+"""How many seconds a container must stay up before a failure ends or a change is cleared.
 
 Readiness alone proves neither, because a failing pod is often ready between crashes.
 """

@@ -393,7 +393,7 @@ class FastPathConnection(asyncio.Protocol):
             aiohttp_protocol.connection_lost(exc)
 
     def stop_serving(self) -> bytes:
-        """Leave the connection to another protocol, and return the data that followed the last request."""
+        """Hand the connection to another protocol, and return the data that followed the last request."""
         self._aiohttp_bytes = math.inf
         data, self._buffered_data = self._buffered_data, b""
         return data

@@ -1,6 +1,6 @@
-"""Keeps code that a server never runs out of its memory.
+"""Reduces a server's memory usage by dropping or deferring code that it does not run.
 
-Python stores the annotations of each function in a second function, which adds up to 5 MiB in the registry.
+Python stores the annotations of each function in a second function. In the registry, these total 5 MiB.
 They are dropped after each import, so that the next module reuses the memory. Classes keep their annotations.
 """
 
@@ -18,7 +18,7 @@ _RARELY_USED: Final = {
     *("structlog.testing", "structlog.threadlocal"),
     *(f"aiohttp.{name}" for name in _AIOHTTP_CLIENT),
 }
-"""The modules that they import as if the statement had the ``lazy`` keyword."""
+"""Rollbook and the libraries above import these modules as if the statement had the ``lazy`` keyword."""
 
 
 class _LeanImporter(SourceFileLoader):

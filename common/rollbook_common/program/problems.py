@@ -1,4 +1,4 @@
-"""Ignoring the errors that a request is expected to cause."""
+"""Suppresses the errors that a request is expected to cause."""
 
 import contextlib
 from collections.abc import Iterator

@@ -28,10 +28,10 @@ MAX_REVISIONS: Final = 50
 class HealthReporter:
     """Remembers each pod's latest report.
 
-    Pods show neither the tool that deploys them nor the revisions that are stored, so this class reads the
+    A pod does not show which tool deploys it or which revisions Kubernetes stores, so this class reads the
     workload. It does so only for pods that are starting or failing, and in the background, so that no
     registration waits for it. The pod's report is then sent again. A workload can be paused or taken over
-    without any change to its pods, so the lookup is repeated while it is failing.
+    without any change to its pods, so the lookup is repeated while the workload is failing.
     """
 
     def __init__(self, cluster: ClusterReader, send: Callable[[dict[str, PodHealth | None]], None]) -> None:

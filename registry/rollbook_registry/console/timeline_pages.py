@@ -181,7 +181,7 @@ class TimelinePages:
                 change, restored = change._replace(refusal=problem.detail_phrase), 0
             pending += not change.refusal and str(key) not in view.excluded
             if change.refusal:
-                if str(key) not in view.excluded:  # Otherwise, an earlier part has dealt with it.
+                if str(key) not in view.excluded:  # Otherwise, an earlier part of the undo handled it.
                     refused.append(change)
             elif len(changes) >= MAX_CHANGES or size >= MAX_PREVIEW_CHARACTERS:
                 unlisted += 1

@@ -275,7 +275,7 @@ class TimelineReader:
         entries = [entry for entry in newest.list_entries()[0] if entry.gray == FORMAL]
         found: dict[tuple[ConfigKey, int], TimelineEntry] = {}
         async for period in paced(periods):
-            # Others can publish during a part, but their changes have a different author or note.
+            # Unrelated changes can fall in the same period, but they have a different author or note.
             part = [entry for entry in entries if period[0] <= entry.at <= period[-1]]
             own = {(entry.author, entry.note) for entry in part if entry.at in period}
             found |= {(e.config, e.version): e for e in part if (e.author, e.note) in own}

@@ -165,7 +165,7 @@ class RegistryHttpConnection(MonitoredConnection, FastPathConnection):
             self.write_counted(transport.write, response)
 
     def write_counted(self, write: Callable[[bytes], None], data: bytes) -> None:
-        """Call ``write``, and count large data until the transport has drained it."""
+        """Call ``write``, and count a large response until the transport has drained it."""
         if len(data) > LARGE_RESPONSE_BYTES and not self._writing_paused:
             self.hold_response(self, data, len(data))
         write(data)

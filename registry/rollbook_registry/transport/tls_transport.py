@@ -240,7 +240,7 @@ class TlsTransport(asyncio.Transport, asyncio.Protocol):
             self._tcp.resume_reading()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Do nothing, because the protocol already stays paused for as long as its data is referenced."""
+        """Do nothing, because the protocol already stays paused while its data is still in memory."""
 
     def get_write_buffer_size(self) -> int:
         return self._tcp.get_write_buffer_size() + sum(map(len, self._backlog or ()))

@@ -217,7 +217,8 @@ def can_serve_calls(instances: Collection[Instance]) -> bool:
 
     Every report on a service's state uses this rule. A traffic split does not affect it, because a split
     falls back to any subset that can serve. Neither does the protection threshold, which only sends calls to
-    unhealthy instances. A service without any port is not meant to be called, so it does not need one.
+    unhealthy instances. The instance must have a port, unless none of the service's instances has one,
+    because such a service is not meant to be called.
     """
     needs_port = any(i.port != identifiers.NO_PORT for i in instances)
     return any(

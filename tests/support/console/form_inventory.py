@@ -416,7 +416,7 @@ FORMS = [
 ]
 
 BAD_VALUES = ["", "(=", "-5", "1e9", "k=" + "9" * 20_000]
-"""What is typed into every field of every form in order to provoke its errors."""
+"""The values that are typed into every field of every form to provoke errors."""
 
 NAMES = (
     *("{name}", "ann", "colleague", "sso", "public", "orders", "billing", "db", "lost", "east"),

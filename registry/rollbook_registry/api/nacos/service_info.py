@@ -58,7 +58,7 @@ CACHE_MILLIS: Final = 10_000
 """How often Nacos 1.x clients poll for an instance list, in milliseconds."""
 
 LARGE_ZONE_LIST_INSTANCES: Final = 50
-"""A service with a zone preference can need dozens of lists at once, so they count as large sooner."""
+"""A lower threshold for large lists, because a zone preference can require dozens of lists at once."""
 
 _encode: Final = msgspec.json.Encoder().encode
 

@@ -140,7 +140,7 @@ class EncodedListCache[Query]:
     async def _join_list(
         self, key: ServiceKey, parts: Iterator[bytes], convert: Conversion | None
     ) -> bytes | None:
-        # A service can need dozens of lists at once. Taking turns limits the memory and the time per step.
+        # A service can need dozens of lists at once. Encode them in turn to limit memory and time per step.
         async with self._turns.setdefault(key, asyncio.Lock()):
             joined = bytearray()
             async for part in paced(parts):

@@ -183,7 +183,7 @@ async def _call_handler(request: web.Request, handler: Handler) -> web.StreamRes
     unsent = connection.monitor.unsent
     task.add_done_callback(lambda _: unsent.release(connection, task))
     if request.method not in {"GET", "HEAD"}:
-        # This request cannot be repeated, so it cannot wait. Only the result of a change must be delivered.
+        # This request cannot be repeated, so it cannot wait. Reject it only if it has changed nothing.
         if not (unsent.has_room(connection, body, margin=size) or get_audited_request().has_effect):
             raise Problem("limit_reached", "too many large responses are waiting to be sent; try again later")
     elif not unsent.has_room(connection, body):

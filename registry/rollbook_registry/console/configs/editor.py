@@ -763,7 +763,7 @@ def _mark_as_seen(values: FormValues, gray: str, current: StoredConfig | None) -
 
 
 def _find_changed_variant(values: FormValues, draft: Draft) -> VersionKey | None:
-    """Return the first variant that the draft depends on and that has a change that the form lacks."""
+    """Return the first of the draft's underlying variants that has changed since the form loaded it."""
     key, target = draft.target
     variants = {_get_opened_release(values): draft.replaced, target: draft.current, FORMAL: draft.formal}
     for gray, config in variants.items():

@@ -93,7 +93,7 @@ class ConfigReplacement:
         replacement = Replacement(values.get_raw("old"), values.get_raw("new"))
         digest = compute_version([*replacement, values.get_text("namespace")])
         is_reviewed = values.get_text("reviewed") == digest
-        if not is_reviewed:  # Other strings start a new replacement.
+        if not is_reviewed:  # If the strings have changed, this is a new replacement.
             values = values.replace(periods="", changed="")
         view = ReplaceView(values, self._sessions.make_form_token(request.http))
         async with self._queue.take_turn():

@@ -87,7 +87,7 @@ REGISTRY_URL: Final = ContextVar("registry_url", default="")
 """The registry's base URL (scheme, host, and port) as seen by the viewer's browser."""
 
 PAGE_URL: Final = ContextVar("page_url", default="")
-"""The path and query of the current request, to which a login returns."""
+"""The path and query of the current request. The viewer returns here after logging in."""
 
 SWITCHER: Final[ContextVar[NamespaceSwitcher | None]] = ContextVar("switcher", default=None)
 """The namespace switcher of the current page, or ``None`` if the viewer cannot read anything."""

@@ -10,8 +10,8 @@ until it expires, so only the cookie that wraps it can be revoked.
 
 Cookies are ``HttpOnly`` and ``SameSite=Strict``. In addition, every POST must include a CSRF token that is
 derived from a cookie. The token also contains a nonce, which identifies one rendering of a form.
-The forms that log in and out must also work after another tab has replaced that cookie, so for these forms,
-the browser's statement of their origin can stand in for the token.
+The login and logout forms must work even after another tab has replaced that cookie. These forms are
+therefore also accepted without a valid token if the browser reports that they came from the console.
 """
 
 import contextlib

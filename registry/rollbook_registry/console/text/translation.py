@@ -84,7 +84,7 @@ class _StartsWithName(str):
 def translate(text: str | Phrase) -> str:
     """Render a phrase in the current language. A plain string may be user text, so it is never translated.
 
-    The placeholder ``field`` contains the name of an API field, which is replaced with a word for people.
+    The placeholder ``field`` contains the name of an API field, which is replaced with a readable label.
     """
     if not isinstance(text, Phrase):
         return text

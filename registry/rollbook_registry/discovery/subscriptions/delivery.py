@@ -249,7 +249,7 @@ class ListDelivery:
         return True
 
     def _skip_push(self, subscription: Subscription, version: int) -> bool:
-        """Confirm a version whose list equals the last push, unless the subscriber may not have that list."""
+        """Confirm a version without pushing its unchanged list, unless the subscriber might lack it."""
         if subscription.sent_digest is None or subscription in self._unacknowledged:
             return False
         subscription.sent_version, subscription.changed_at = version, None
@@ -320,7 +320,7 @@ class ListDelivery:
             if topic not in self._rounds:
                 self._notices.queue_notice(subscription.subscriber, topic.key, Notice.LIST)
             elif pending_at is not None:
-                self._rounds.forbid_extension(topic)  # The round that it has missed may have been urgent.
+                self._rounds.forbid_extension(topic)  # The subscriber may have missed an urgent round.
         elif service is None:
             self.on_removal_acknowledged(subscription)
 

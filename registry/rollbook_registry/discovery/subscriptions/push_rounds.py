@@ -68,7 +68,10 @@ class PushRounds:
             self.forbid_extension(topic)
 
     def _is_harmless(self, change: ServiceChanged, known: dict[InstanceKey, Instance]) -> bool:
-        """Return whether a change only adds a pod or drains one that waits, and record it in ``known``."""
+        """Return whether a change only adds pods or drains pods that wait for their callers.
+
+        A harmless change is also recorded in ``known``.
+        """
         if not (change.put or change.drop) or not any(i.healthy and i.enabled for i in known.values()):
             return False  # A setting has changed, or the callers have no instance to call.
         for new in change.put:

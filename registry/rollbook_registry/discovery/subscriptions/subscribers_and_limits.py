@@ -71,7 +71,7 @@ class Subscriber:
         return self.encoding
 
     def find_basis(self, _key: ServiceKey, /) -> int | None:
-        """Return a number that changes whenever this subscriber's list does, if it is cheap to find."""
+        """Return a number that changes whenever this subscriber's list does, if one is cheap to compute."""
         return None
 
     def encode_private_push(self, _key: ServiceKey, _revision: str, /) -> bytes | None:
@@ -153,7 +153,7 @@ class Topic(EncodedList):
     Attributes:
         round_seconds: The estimated CPU time of the pushes since the latest round began (see `push_rounds`).
         last_push_at: Time of the last of those pushes.
-        pause_ends_at: When the pause before the next round ends unless it is extended, or 0 without a pause.
+        pause_ends_at: When the current pause ends if it is not extended, or 0 if there is no pause.
         known_instances: The instances that callers may be using, or ``None`` if no pause may be extended.
     """
 

@@ -354,7 +354,7 @@ class Subscriptions:
                 continue
             delay = min(PROXY_DELAY, topic.changed_at + PROXY_DELAY - self._wall(), max_proxy_delay)
             if max_proxy_delay < MAX_EXTENDED_SECONDS:
-                self._rounds.forbid_extension(topic)  # The barrier would time out first.
+                self._rounds.forbid_extension(topic)  # The barrier would time out during a longer pause.
             for subscription in topic.subscriptions:
                 if subscription.acked_version < version:
                     waiting[subscription] = version

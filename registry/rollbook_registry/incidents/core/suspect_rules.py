@@ -56,7 +56,7 @@ class FailureTimes(NamedTuple):
 
     def was_failing(self, at: float) -> bool:
         """Return whether a change was made during this failure, or during one that may not have ended."""
-        # A container that has stayed up between an earlier failure and the change has ended that failure.
+        # An earlier failure is over if a container stayed up between that failure and the change.
         earliest = max(at - SUSPECT_SECONDS, self.cleared_at if self.cleared_at < at else 0.0)
         return at > self.since or any(earliest <= each <= at for each in self.failures)
 
@@ -128,7 +128,7 @@ def choose_version(
     rolled_back = _list_rolled_back(versions)
     replaced_tested = is_rollback and tested is not None and edits[1].md5 == tested.md5
     if replaced_tested and not is_repair and at >= times.since - times.window:
-        # The rollback may have broken a service that worked, so the version that it replaced is the way back.
+        # The rollback may have broken a service that worked, so offer the version that it replaced.
         rolled_back.discard(edits[1].md5)
     started = {next((e.md5 for e in versions if e.changed_at <= at), None) for at in times.starts}
     earlier, seen = [], {suspect.md5, current.md5}

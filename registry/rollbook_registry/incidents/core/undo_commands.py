@@ -22,7 +22,7 @@ _REVISION_NUMBERS: Final = {
 def make_undo_command(
     rollout: WorkloadEvent, pods: Sequence[FailingPod], restorable: list[str] | None
 ) -> str:
-    """Return an empty string unless a revision has worked and kubectl can restore it."""
+    """Return the undo command, or an empty string if kubectl cannot restore a revision that worked."""
     kind, _, name = rollout.workload.partition("/")
     namespace = rollout.namespace
     can_undo = rollout.can_undo if restorable is None else rollout.working_revision in restorable

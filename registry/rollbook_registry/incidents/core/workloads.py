@@ -86,7 +86,7 @@ class _Workload:
     failure: FailingWorkload | None = None
 
     def count_cleared(self, revisions: Sequence[_Revision]) -> int:
-        """Return the length of ``revisions`` up to the last one that a container has cleared."""
+        """Return the number of ``revisions`` up to and including the last cleared revision."""
         return max((n for n, e in enumerate(revisions, 1) if e.sample.revision in self.starts), default=0)
 
 

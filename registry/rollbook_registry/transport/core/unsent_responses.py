@@ -9,7 +9,7 @@ LARGE_RESPONSE_BYTES: Final = 64 * 1024
 
 MAX_UNSENT_BYTES: Final = 48 * 1024 * 1024
 MAX_BYTES_FOR_HOLDERS: Final = MAX_UNSENT_BYTES // 2
-"""Above this total, only a connection that holds nothing can receive another large response."""
+"""Above this total, a connection can receive a large response only if it holds no other response."""
 MAX_BYTES_PER_CONNECTION: Final = 4 * 1024 * 1024
 
 MIN_TIME_TO_READ: Final = 1.0
@@ -60,7 +60,7 @@ class UnsentResponses[ConnectionT: Hashable]:
         self._admit_waiting()
 
     def release(self, connection: ConnectionT, ticket: Hashable) -> None:
-        """Forget a ticket, whether it is holding or waiting."""
+        """Forget a ticket, whether it holds a response or is waiting for room."""
         self._remove(connection, ticket)
         self._admit_waiting()
 
@@ -86,7 +86,7 @@ class UnsentResponses[ConnectionT: Hashable]:
                 self.total_bytes -= hold.size
 
     def _admit_waiting(self) -> None:
-        """Serve the connections in order of arrival. One that has more requests moves to the back."""
+        """Serve connections in order of arrival. A connection with further requests rejoins the queue."""
         while self._waiting and self.total_bytes <= MAX_UNSENT_BYTES:
             connection = next((each for each in self._waiting if self.has_room(each, object())), None)
             if connection is None:
@@ -97,9 +97,9 @@ class UnsentResponses[ConnectionT: Hashable]:
             wake()
 
     def choose_evictions(self, now: float, is_blocked: Callable[[ConnectionT], bool]) -> list[ConnectionT]:
-        """If the limit is exceeded, return the slow connections to close, which are those that hold the most.
+        """If the limit is exceeded, return the slow connections to close, largest holders first.
 
-        Reading slowly is no protection, or a few dozen clients could make all others wait indefinitely. The
+        Even a client that is still reading can be chosen, because a few dozen could block all others. The
         smallest holders are spared, so that some clients finish even if all of them are on slow links.
         """
         if self.total_bytes <= MAX_UNSENT_BYTES:

@@ -153,7 +153,7 @@ class SharePlan:
                 self._supplies[caller] = self._measure_supplies(caller)
             supplies, max_entries = self._supplies[caller]
             callers = self._placements.ready_pods.get(workload, Counter())
-            spread = caller, frozenset(callers.items())  # Many workloads are spread in the same way.
+            spread = caller, frozenset(callers.items())  # Many workloads have the same zone distribution.
             if spread not in self._by_spread:
                 self._by_spread[spread] = choose_zone_factors(supplies, callers, max_entries)
             self._preferences[workload, caller] = self._by_spread[spread]

@@ -39,7 +39,7 @@ class SessionTransport(Subscriber):
         raise NotImplementedError
 
     def try_send_config(self, frame: bytes) -> bool:
-        """Send a frame, or return false and resume the delayed configurations once there is room for it."""
+        """Send a frame. If there is no room, return false and resume the delayed configurations later."""
         self.send_frame(frame)
         return True
 
