@@ -723,6 +723,7 @@ async def test_the_newest_generation_takes_over_and_going_back_is_explained(regi
     async with publishing() as harness:
         harness.replace(first, waiting)
         await eventually(lambda: registry.contents() == {"app": "1", "old": "1"})
+        await harness.reconcile()  # A change during a round would cause additional Events.
         harness.change(second)
         await eventually(lambda: registry.contents() == {"app": "2"})
         await harness.reconcile()
