@@ -272,8 +272,8 @@ async def test_lists_and_counts_contain_exactly_the_readable_services(harness):
 
 async def test_the_console_explains_a_denial_and_editors_cannot_manage_users(harness):
     path = "/console/services/dev/DEFAULT_GROUP/orders/instances/10.1.1.1:80:DEFAULT/remove"
-    assert DENIED in (await harness.send("viewer", "GET", path))[1]
-    assert DENIED not in (await harness.send("editor", "GET", path))[1]
+    assert "is not allowed to write" in (await harness.send("viewer", "GET", path))[1]
+    assert "is not allowed to write" not in (await harness.send("editor", "GET", path))[1]
     assert (await harness.send("editor", "GET", "/roles"))[0] == 403
     assert (await harness.send("editor", "GET", "/users"))[0] == 403
 
