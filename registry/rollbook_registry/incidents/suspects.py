@@ -129,7 +129,7 @@ class SuspectFinder:
         return max((time.time() if each.key in unhealthy else each.at for each in failures), default=0.0)
 
     def _add_overridden_instances(self, key: ServiceKey, found: Suspects) -> None:
-        """List the instances that overrides keep from receiving traffic, if no other instance can serve."""
+        """If no instance can serve calls, list those that receive no traffic because of an override."""
         catalog = self._registry.catalog
         service = catalog.services.get(key)
         if service is None or is_available(service):

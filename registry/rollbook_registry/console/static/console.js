@@ -188,7 +188,7 @@ document.addEventListener("submit", (event) => {
   if (event.target.matches(".search:not([target=_blank])")) showConnection(messages.searching, true);
 });
 window.addEventListener("pageshow", (event) => event.persisted && showConnection(""));
-// The page that holds a rejected submission has its only copy, so ask before it is closed.
+// The draft page contains the only copy of a rejected submission, so ask for confirmation before it closes.
 const heldDraft = document.querySelector("form#draft");
 let isDraftSent = false;
 heldDraft?.addEventListener("submit", () => (isDraftSent = true));

@@ -285,7 +285,7 @@ def test_new_pods_and_waiting_drains_are_merged_for_longer_on_every_replica():
     wave.advance(MAX_EXTENDED_SECONDS)
     assert completed == [EXTENDED_END] * 2
     assert all(caller.serving == set(range(11, 17)) for caller in wave.callers)
-    # The callers have dropped the pod, so its exit can wait too.
+    # The callers no longer use the pod, so the push for its exit can also be delayed.
     wave.stop(10)
     assert wave.list_push_times() == [EXTENDED_END, EXTENDED_END + MAX_EXTENDED_SECONDS]
 
