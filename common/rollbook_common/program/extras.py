@@ -20,6 +20,7 @@ REQUIRED_MODULES: Final = {
         "jwt",
         "prometheus_client",
         "pygments",
+        "zlib_ng",
         *_UVLOOP,
     ),
     "sidecar": ("hpack", "prometheus_client"),

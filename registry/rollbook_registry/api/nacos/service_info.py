@@ -232,7 +232,7 @@ class ServiceInfoCache(EncodedListCache[ServiceInfoQuery]):
     def adapt_to_pod(self, key: ServiceKey, query: ServiceInfoQuery, uid: str) -> ServiceInfoQuery:
         """Return ``query`` with the audience that a relayed pod has in the service's current version."""
         audience = self.shares.find_audience(key, uid, query.caller, follows_zone=query.zone_obstacle is None)
-        return query if audience is query.audience else msgspec.structs.replace(query, audience=audience)
+        return query if audience == query.audience else msgspec.structs.replace(query, audience=audience)
 
     def encode_list(self, key: ServiceKey, query: ServiceInfoQuery) -> bytes:
         return _encode(self.build_service_info(key, query))

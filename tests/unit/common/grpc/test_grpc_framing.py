@@ -13,7 +13,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rollbook_common.grpc import framing, http2
-from rollbook_common.grpc.compression import compress_message
 from rollbook_common.grpc.framing import (
     CallCancelled,
     CallStarted,
@@ -25,6 +24,7 @@ from rollbook_common.grpc.framing import (
 )
 from rollbook_common.grpc.status import GrpcStatus
 from rollbook_common.program.pausable_computations import finish_steps
+from rollbook_registry.api.nacos.grpc.compression import compress_message
 
 HEADERS = [
     (":method", "POST"),

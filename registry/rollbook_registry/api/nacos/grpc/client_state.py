@@ -47,6 +47,7 @@ from rollbook_registry.discovery.bulk_writes import (
     register_in_steps,
     release_soon,
 )
+from rollbook_registry.discovery.subscriptions.list_frames import NO_VERSION
 from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscriber
 from rollbook_registry.naming.catalog import Catalog
 from rollbook_registry.naming.model.events import EventReason
@@ -131,7 +132,7 @@ class GrpcSubscriber(Subscriber):
         self.blocked = connection.stream.is_writing
         self._connection = connection
         self._shares = connection.lists.shares
-        self._adapted: tuple[int, GrpcPushEncoder] | None = None
+        self._adapted = NO_VERSION, encoding
 
     def send_frame(self, data: bytes) -> None:
         self._connection.stream.send_payload(data)
@@ -140,8 +141,8 @@ class GrpcSubscriber(Subscriber):
         pod, encoding = self._connection.peer.pod, self.encoding
         if pod is not None and (plan := self._shares.find_plan(key)) is not None:
             # This runs several times for each push. No two plans have the same first version.
-            if self._adapted is None or self._adapted[0] != plan.first_version:
-                self._adapted = plan.first_version, encoding.adapt_to_pod(key, pod.uid)
+            if self._adapted[0] != plan.first_version:
+                self._adapted = plan.first_version, self._adapted[1].adapt_to_pod(key, pod.uid)
             encoding = self._adapted[1]
         return encoding.without_secrets() if self.subscriptions[key].hides_secrets else encoding
 

@@ -8,12 +8,12 @@ from typing import Final
 from rollbook.caches import bounded_cache
 from rollbook.errors import Problem, over_limit
 from rollbook.model.configs import BETA, ConfigKey
-from rollbook_common.grpc.compression import MIN_COMPRESSED_BYTES, compress_message
 from rollbook_common.nacos import messages
 from rollbook_common.program.pacing import Pacer, paced
 from rollbook_common.program.pausable_computations import LISTENERS_PER_STEP, finish_steps
 from rollbook_registry.api.nacos import config_parameters
 from rollbook_registry.api.nacos.grpc.client_state import NacosConnection
+from rollbook_registry.api.nacos.grpc.compression import MIN_COMPRESSED_BYTES, compress_message
 from rollbook_registry.api.nacos.grpc.fuzzy_config_watches import ConfigWatcher, ConfigWatches
 from rollbook_registry.api.nacos.grpc.instance_handlers import RequestHandler
 from rollbook_registry.api.nacos.grpc.rejections import Rejections

@@ -13,7 +13,6 @@ import msgspec
 from rollbook.errors import Problem, bad_value
 from rollbook.model import Entry, EntryRef
 from rollbook.model.identifiers import ServiceKey
-from rollbook_common.grpc.compression import MIN_COMPRESSED_BYTES, compress_message
 from rollbook_common.kubernetes.namespace_registration_rules import NO_NAMESPACE_RULES
 from rollbook_common.nacos import messages
 from rollbook_common.nacos.split_weights import SPLIT_WEIGHT_KEY
@@ -23,6 +22,7 @@ from rollbook_registry.api.nacos import service_names
 from rollbook_registry.api.nacos.client_kinds import CallerKind
 from rollbook_registry.api.nacos.context import NacosContext, page_slice
 from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
+from rollbook_registry.api.nacos.grpc.compression import MIN_COMPRESSED_BYTES, compress_message
 from rollbook_registry.api.nacos.grpc.fuzzy_service_watches import ServiceWatches
 from rollbook_registry.api.nacos.instance_normalization import InstanceInput, clamp_weight, parse_existing_ref
 from rollbook_registry.api.nacos.service_info import ServiceInfoQuery

@@ -12,10 +12,11 @@ import msgspec
 
 from rollbook import protocol
 from rollbook.model.identifiers import ServiceKey
-from rollbook_common.grpc.compression import MIN_COMPRESSED_BYTES, CompressedMessage, compress_message
+from rollbook_common.grpc.framing import CompressedMessage
 from rollbook_common.nacos.messages import NotifySubscriber, encode_message
 from rollbook_common.program.pausable_computations import Steps, finish_steps
 from rollbook_registry.api.nacos.client_kinds import CallerKind
+from rollbook_registry.api.nacos.grpc.compression import MIN_COMPRESSED_BYTES, compress_message
 from rollbook_registry.api.nacos.service_info import ServiceInfoCache, ServiceInfoQuery, digest_encoded_list
 from rollbook_registry.api.nacos.shares.plans import DEFAULT_AUDIENCE
 from rollbook_registry.discovery.subscriptions.list_frames import NEEDS_STEPS, FullListFrame

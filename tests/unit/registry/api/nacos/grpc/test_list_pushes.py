@@ -10,10 +10,9 @@ from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 from tests.support.timeouts import until
 
 from rollbook import protocol
-from rollbook_common.grpc import compression
-from rollbook_common.grpc.compression import CompressedMessage
-from rollbook_common.grpc.framing import GrpcFraming
+from rollbook_common.grpc.framing import CompressedMessage, GrpcFraming
 from rollbook_common.program.pausable_computations import BYTES_PER_STEP
+from rollbook_registry.api.nacos.grpc import compression
 from rollbook_registry.api.nacos.grpc.client_state import GrpcSubscriber
 
 pytestmark = pytest.mark.slow
@@ -104,7 +103,7 @@ async def test_compressed_responses_count_toward_the_cache_and_leave_with_their_
 
 
 async def test_the_event_loop_keeps_running_while_a_huge_list_is_compressed(provider, connect, monkeypatch):
-    iterations, seen, make_compressor = [0], [], compression.zlib.compressobj
+    iterations, seen, make_compressor = [0], [], compression.zlib_ng.compressobj
 
     class Compressor:
         def __init__(self, *arguments, **options):
@@ -124,7 +123,7 @@ async def test_the_event_loop_keeps_running_while_a_huge_list_is_compressed(prov
     await provider.register(*(an_entry(port, metadata={"k": "v" * 8000}) for port in range(1, 50)))
     caller = await connect()
     monkeypatch.setattr("rollbook_common.program.pacing.SLICE_SECONDS", 0)
-    monkeypatch.setattr(compression.zlib, "compressobj", Compressor)
+    monkeypatch.setattr(compression.zlib_ng, "compressobj", Compressor)
     counting = asyncio.create_task(count_iterations())
     await caller.subscribe()
     counting.cancel()

@@ -4,9 +4,11 @@ The sender compresses a message before it reaches the framing, so that many call
 messages that are sent to many clients are worth compressing.
 """
 
-import zlib
 from typing import Final
 
+from zlib_ng import zlib_ng  # about three times as fast as zlib for instance lists
+
+from rollbook_common.grpc.framing import GZIP_FORMAT, CompressedMessage
 from rollbook_common.program.pausable_computations import BYTES_PER_STEP, Steps
 
 MIN_COMPRESSED_BYTES: Final = 2048
@@ -19,21 +21,11 @@ _REPETITIVE_LEVEL: Final = 6
 It is slower, but it searches far enough to match an earlier copy of the whole entry. The usual level stops
 at a nearby entry that is only similar.
 """
-_GZIP_FORMAT: Final = 16 + zlib.MAX_WBITS
-
-
-class CompressedMessage(bytes):
-    """A message in the gzip format. The framing decompresses it for a call that does not accept gzip."""
-
-    __slots__ = ()
-
-    def decompress(self) -> bytes:
-        return zlib.decompress(self, _GZIP_FORMAT)
 
 
 def compress_message(message: bytes, *, is_repetitive: bool = False) -> Steps[CompressedMessage]:
     level = _REPETITIVE_LEVEL if is_repetitive else _LEVEL
-    compressor, view = zlib.compressobj(level, wbits=_GZIP_FORMAT), memoryview(message)
+    compressor, view = zlib_ng.compressobj(level, wbits=GZIP_FORMAT), memoryview(message)
     parts = []
     for start in range(0, len(message), BYTES_PER_STEP):
         parts.append(compressor.compress(view[start : start + BYTES_PER_STEP]))
