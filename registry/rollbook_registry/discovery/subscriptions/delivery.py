@@ -167,7 +167,7 @@ class ListDelivery:
             self._large_lists.continue_sending()
 
     def _next_delivery(self) -> _ChangeDelivery | None:
-        if self._delivery is None and (started := self._rounds.start_round()) is not None:
+        if self._delivery is None and (started := self._rounds.start_round(self._large_lists.is_sending)):
             topic, changed_at = started
             self._delivery = _ChangeDelivery(topic, changed_at, iter(list(topic.subscriptions)))
         return self._delivery

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from rollbook_common.program.pacing import run_slice
 from rollbook_common.program.pausable_computations import Steps
-from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription
+from rollbook_registry.discovery.subscriptions.subscribers_and_limits import Subscription, Topic
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -36,6 +36,11 @@ class LargeListQueue:
     @property
     def has_work(self) -> bool:
         return self._steps is not None or bool(self._waiting)
+
+    def is_sending(self, topic: Topic) -> bool:
+        """Return whether one of a topic's subscriptions is waiting here for a change."""
+        queued = (each for each in topic.subscriptions if each in self._waiting or each in self._batch)
+        return self.has_work and any(each.changed_at is not None for each in queued)
 
     def add_subscription(self, subscription: Subscription) -> None:
         self._waiting[subscription] = None

@@ -14,6 +14,7 @@ which cost as much as the pushes, and a stalled process would make a small servi
 import dataclasses
 from collections.abc import Callable
 from functools import partial
+from itertools import filterfalse
 from typing import Final
 
 import msgspec
@@ -94,10 +95,9 @@ class PushRounds:
         """Forget a topic's waiting changes, and return the time of the oldest one."""
         return self._queued.pop(topic, self._paused.pop(topic, None))
 
-    def start_round(self) -> tuple[Topic, float] | None:
-        """Take the next topic that is due. Call this only after the previous round has been sent."""
-        while self._queued:
-            topic = next(iter(self._queued))
+    def start_round(self, is_sending: Callable[[Topic], bool]) -> tuple[Topic, float] | None:
+        """Take the next topic that is due. A topic that is still sending waits until its cost is known."""
+        while topic := next(filterfalse(is_sending, self._queued), None):
             changed_at = self._queued.pop(topic)
             pause = min(MAX_PAUSE_SECONDS, PAUSE_FACTOR * topic.round_seconds)
             remaining = topic.last_push_at + pause - self.clock()

@@ -127,6 +127,23 @@ def test_large_lists_make_a_round_expensive():
     assert len(caller.times) == len(scene.timers) == 1
 
 
+def test_a_change_while_a_large_list_is_being_built_waits_for_the_pause(monkeypatch):
+    monkeypatch.setattr("rollbook_common.program.pacing.SLICE_SECONDS", 0)
+    scene = Scene()
+    scene.state.enter("a", *(an_entry(port) for port in range(100, 1200)))
+    scene.deliver_events()
+    callers, small = scene.add_callers(3.0), scene.add_callers(0.0, key_of("carts"))[0]
+    for port in (2, 3):
+        scene.state.enter("a", an_entry(port), an_entry(port, service="carts"))
+        scene.deliver_events()
+        scene.subscriptions.send_pending(100)
+    assert small.times == [0]  # Another service does not wait for the large list.
+    assert not any(caller.times for caller in callers)
+    scene.run()
+    scene.advance(10)
+    assert all(caller.times == [0, MAX_PAUSE_SECONDS] and 3 in caller.ports for caller in callers)
+
+
 def test_a_new_subscriber_does_not_wait_for_a_pause():
     scene = Scene()
     scene.add_callers(3.0)
