@@ -125,7 +125,8 @@ def choose_version(
     if is_rollback and times.has_recovered(at, is_cleared=is_cleared(current)):
         return SuspectVersion(suspect, is_cleared(suspect), is_undone, roll_back_to=0, earlier=[])
 
-    rolled_back = _list_rolled_back(versions)
+    replaced = [] if times.was_failing(suspect.changed_at) else edits[edits.index(suspect) + 1 :][:1]
+    rolled_back = _list_rolled_back(versions, worked={each.md5 for each in (tested, *replaced) if each})
     replaced_tested = is_rollback and tested is not None and edits[1].md5 == tested.md5
     if replaced_tested and not is_repair and at >= times.since - times.window:
         # The rollback may have broken a service that worked, so offer the version that it replaced.
@@ -151,14 +152,13 @@ def choose_version(
     return SuspectVersion(suspect, is_cleared(suspect), is_undone, target, earlier[:MAX_EARLIER_VERSIONS])
 
 
-def _list_rolled_back(versions: Sequence[ConfigRecord]) -> set[str]:
-    """Return the hashes of the content that has been rolled back and has not been published again.
-
-    This depends only on the stored versions, so it is the same on every replica and after a restart.
-    """
+def _list_rolled_back(versions: Sequence[ConfigRecord], worked: Collection[str]) -> set[str]:
+    """Return the hashes of rolled-back content, unless it was published again and is among ``worked``."""
     # A rollback stands in for the version that it restored, if that version has left the history.
     history = [*versions, *(each for each in versions if 0 < each.restored_version < versions[-1].version)]
-    return {each.md5 for each in versions if find_precedent(each.md5, history) is Precedent.ABANDONED}
+    checks = [(each.md5, history) for each in versions]
+    checks += ((e.md5, history[n:]) for n, e in enumerate(versions, 1) if e.md5 not in worked)
+    return {md5 for md5, past in checks if find_precedent(md5, past) is Precedent.ABANDONED}
 
 
 def choose_rollouts(

@@ -67,6 +67,31 @@ CASES = {
         {400: "b", 300: "c", 60: "restore b"},
         (4, 1),
     ),
+    "a failed rollback of a rollback is skipped": (
+        RUNNING,
+        {500: "b", 400: "restore a", 10: "restore b", -20: "c"},
+        (5, 3),
+    ),
+    "it is also skipped without pods": (
+        UNKNOWN,
+        {500: "b", 400: "restore a", 10: "restore b", -20: "c"},
+        (5, 3),
+    ),
+    "it is also skipped at a later failure": (
+        UNKNOWN,
+        {DAY + 500: "b", DAY + 400: "a", DAY + 300: "b", DAY: "c", 60: "d", -20: "c"},
+        (7, 3),
+    ),
+    "restored content that has worked is a way back": (
+        UNKNOWN,
+        {DAY + 500: "b", DAY + 400: "a", DAY: "b", 60: "c"},
+        (5, 4),
+    ),
+    "so is restored content that pods have started with": (
+        FLAPPING,
+        {500: "b", 400: "restore a", 300: "restore b", 150: "restore a", 60: "c"},
+        (6, 5),
+    ),
     "an old rollback has not broken the service": (
         RUNNING._replace(cleared_at=NOW - 2 * DAY),
         {3 * DAY: "b", DAY: "restore a"},
