@@ -45,8 +45,6 @@ MEASUREMENTS: Final = (
     Measurement("Registrations", "registrations", "registrations"),
     Measurement("Configuration reads", "configs", "reads"),
     Measurement("Configuration publishes, 100 concurrent", "configs", "publishes"),
-    Measurement("Durable writes to etcd, 100 concurrent", "durable_writes", "persistent instances, 100"),
-    Measurement("New TLS connections", "tls", "new connections"),
     Measurement("Registration to all 1,000 subscribers", "push_latency", "1,000 subscribers, the last: p50"),
     Measurement(
         "Registration to all 10,000 subscribers", "push_latency", "10,000 subscribers, the last: p50"
@@ -56,16 +54,12 @@ MEASUREMENTS: Final = (
         "configs",
         "publish → sessions: 1,000 subscribers, the last: p50",
     ),
-    Measurement(
-        "Pod readiness to another pod's sidecar, 5,000 pods", "pods", "Ready -> in another pod's sidecar, p50"
-    ),
     Measurement("Requests through the sidecar's proxy", "proxy", "answers of 200"),
     Measurement("Latency added by the proxy", "proxy", "time added"),
     Measurement("Latency added by the Nacos relay, configuration read", "nacos_relay", "read: added at p50"),
     Measurement("Latency added by the Nacos relay, instance push", "nacos_relay", "push: added at p50"),
     Measurement("DNS queries to the sidecar, 10 instances", "dns_queries", "A queries"),
     Measurement("Longest pause, 190,000 instances", "pauses", "all phases"),
-    Measurement("Registry CPU, 10,000 idle sessions", "sessions", "10,000 sessions: share of a core"),
     Measurement("Registry memory, idle", "memory", "registry, idle"),
     Measurement("Registry memory, 100,000 instances", "memory", "registry, 100,000"),
     Measurement(
@@ -73,20 +67,14 @@ MEASUREMENTS: Final = (
         "capacity_sqlite",
         "registry memory, all limits, restarted",
     ),
-    Measurement("Registry memory, 52 days of churn", "soak_churn", "registry memory, last window"),
     Measurement("etcd memory, all limits reached", "capacity_etcd", "etcd memory, filling"),
     Measurement("Sidecar memory, charged to a pod", "sidecar_memory", "plain: working set"),
     Measurement(
         "Sidecar memory, charged to a pod that uses the proxy", "sidecar_memory", "proxy: working set"
     ),
-    Measurement("Sidecar memory, 100 services of 10 instances", "memory", "sidecar, 100 services"),
     Measurement("Sidecar memory, full caches", "capacity_sidecar", "sidecar memory, full caches, restarted"),
-    Measurement("Sidecar memory, 52 days of churn", "soak_churn", "sidecar memory, last window"),
-    Measurement("Sidecar memory added by the Nacos relay, 5 connections", "nacos_relay", "memory: added"),
     Measurement("Operator memory, 5,000 pods", "pods", "memory after a restart"),
     Measurement("Operator memory, 536 ConfigMaps of 1 MB", "capacity_operator", "operator memory, restarted"),
-    Measurement("Operator memory, 52 days of churn", "soak_churn", "operator memory, last window"),
-    Measurement("Bridge memory, 10,000 instances", "bridge", "1,000 services, 10,000 instances: memory"),
 )
 
 PEER_ROWS: Final = {

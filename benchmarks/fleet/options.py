@@ -9,11 +9,7 @@ from benchmarks.fleet.installation import SETUPS
 from benchmarks.fleet.stateful_set import DEFAULT_REPLICAS
 from benchmarks.harness import network
 
-DEPLOYMENT_DEFAULTS: Final = {
-    "pods": [1000],
-    "repeat": 3,
-    "setups": ["production", "zones", "relay", "r-nacos"],
-}
+DEPLOYMENT_DEFAULTS: Final = {"pods": [1000], "repeat": 3, "setups": ["production", "zones", "r-nacos"]}
 PUBLISH_DEFAULTS: Final = {"repeat": 3, "setups": ["direct", "no-gzip", "relay", "r-nacos"], "patience": 60.0}
 RECOVERY_DEFAULTS: Final = {"repeat": 3, "setups": ["relay"], "settle": 1.0, "idle": 1.0, "watch": 1.0}
 QUICK: Final = {
