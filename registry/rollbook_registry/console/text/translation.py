@@ -25,7 +25,7 @@ LANGUAGE: Final = ContextVar("language", default=ENGLISH)
 _BY_PRIMARY_TAG: Final = {tag.partition("-")[0]: tag for tag in LANGUAGES} | {"*": ENGLISH}
 _LANGUAGE_RANGE: Final = re.compile(r"([a-z]+|\*)(?:-[a-z0-9-]+)?(?:\s*;\s*q=([01](?:\.[0-9]*)?))?")
 _PLACEHOLDER: Final = re.compile(r"%\((\w+)\)s")
-_ROLES_FLAG: Final = re.compile(r" ?[(\uff08]--service-roles[)\uff09]")  # of no use to a console user
+_ROLES_FLAG: Final = re.compile(r" ?[(\uff08]--(?:service-roles|administrator-accounts)[)\uff09]")
 _WORD: Final = re.compile(r"[a-z']+[,:;]?(?: |$)")
 
 _FIELD_WORDS: Final = {
@@ -93,7 +93,7 @@ def translate(text: str | Phrase) -> str:
         name = str(values["field"]).rpartition(".")[2]
         values["field"] = Phrase(_FIELD_WORDS.get(name, gettext_noop("value")))
     texts = {name: translate(value) for name, value in values.items() if isinstance(value, Phrase)}
-    message = _ROLES_FLAG.sub("", gettext(text.template, **values | texts))
+    message = _ROLES_FLAG.sub("", gettext(text.template, **values | texts))  # People cannot use the flags.
     first = _PLACEHOLDER.match(gettext(text.template))
     if first and (first[1] not in texts or isinstance(texts[first[1]], _StartsWithName)):
         return _StartsWithName(message)
