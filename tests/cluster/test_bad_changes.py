@@ -129,7 +129,7 @@ def test_a_bad_setting_and_a_bad_image_of_a_spring_application(cluster, release,
         described = on_call.wait_for("State: +failing")
         assert f"{find_new_pod()} has crashed" in described
         assert "+ pool: ten" in described
-        assert re.search(rf"{WORKLOAD} restarted \d", described)
+        assert re.search(rf"{WORKLOAD} restarted by kubectl \d", described)
         diagnosis = " ".join(on_call.run("rollbook doctor", check=False).split())
         assert "the main suspect is a change to orders.yaml" in diagnosis
         on_call.follow(list_remedies(described)[0])
