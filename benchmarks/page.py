@@ -40,10 +40,6 @@ class Measurement(NamedTuple):
 
 
 MEASUREMENTS: Final = (
-    Measurement("Heartbeats, 1,000 instances", "http_beats", "light beats"),
-    Measurement("Lookups, 10 instances", "registry_lists", "list of 10 "),
-    Measurement("Registrations", "registrations", "registrations"),
-    Measurement("Configuration reads", "configs", "reads"),
     Measurement("Configuration publishes, 100 concurrent", "configs", "publishes"),
     Measurement("Registration to all 1,000 subscribers", "push_latency", "1,000 subscribers, the last: p50"),
     Measurement(
@@ -216,6 +212,7 @@ def _summarize_deployment(run: dict[str, Any]) -> dict[str, str]:
         **{
             label: number(medians[name]) if name in medians else ""
             for name, label in deployment.FIGURES.items()
+            if name != deployment.NOISY_FIGURE
         },
         # A round in which the fleet did not start has no counts.
         **_summarize_failures([each for each in run["rounds"] if "figures" in each]),

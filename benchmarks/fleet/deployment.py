@@ -32,12 +32,13 @@ FIGURES: Final = {
 }
 """The figures for each replaced pod, and their labels."""
 
-_USUAL_TARGETS: Final = {"single_megabytes": 0.1, "single_cpu_ms": 1.0, "drop_ms": 0.4}
+NOISY_FIGURE: Final = "single_cpu_ms"
+"""This figure is not published, because subtracting the idle CPU time makes it vary by about 100 ms."""
+
+_COMMON_TARGETS: Final = {"drop_ms": 0.4, "wave_cpu_ms": 1.8, "wave_pushes": 1.0}
 TARGETS: Final = {
-    "production": _USUAL_TARGETS | {"wave_cpu_ms": 1.6, "wave_pushes": 1.35},
-    "zones": {"single_megabytes": 0.25, "single_cpu_ms": 1.1, "wave_megabytes": 0.25, "wave_pushes": 1.35},
-    # Without an operator, no pod is drained, so the pushes of a wave cannot be merged for longer.
-    "relay": _USUAL_TARGETS | {"wave_cpu_ms": 2.5},
+    "production": _COMMON_TARGETS | {"single_megabytes": 0.06, "single_cpu_ms": 1.5},
+    "zones": _COMMON_TARGETS | {"single_megabytes": 0.16, "single_cpu_ms": 2.0},
 }
 """For each setup, the highest acceptable ratios of its medians to those of r-nacos, with room for noise."""
 

@@ -155,12 +155,12 @@ def test_a_target_is_missed_if_its_ratio_is_too_high_or_was_not_measured():
 def test_the_deployment_table_has_a_column_for_each_setup(tmp_path):
     rounds = [dataclasses.asdict(DEPLOYED) | {"machine": MACHINE, "others": 0.0}] * 3
     for setup, cpu in ("r-nacos", 205.0), ("relay", 150.0):
-        medians = DEPLOYED.figures | {"single_cpu_ms": cpu}
+        medians = DEPLOYED.figures | {"wave_cpu_ms": cpu}
         run = make_run(setup=setup, label=setup, popular_pods=200, medians=medians, rounds=rounds)
         save_run(tmp_path / "deployment.json", run)
     lines = page.render_deployment(tmp_path).splitlines()
     assert lines[0] == "| For each replaced pod | relay | r-nacos |"
-    assert "| CPU ms, one pod at a time | 150 | 205 |" in lines
+    assert "| CPU ms, in a wave | 150 | 205 |" in lines
     assert "| Incomplete lists | 0 of 150,000 | 0 of 150,000 |" in lines
 
 

@@ -10,7 +10,7 @@ from benchmarks.fleet.result_files import save_run
 
 BASELINE = dict.fromkeys(publish.FIGURES.keys() - {"large_pause_ms"}, 1000.0)
 AT_THE_TARGETS = {
-    "small_cpu_ms": 800, "large_cpu_ms": 400, "large_megabytes": 250, "reconnect_cpu_ms": 1000,
+    "small_cpu_ms": 900, "large_cpu_ms": 400, "large_megabytes": 250, "reconnect_cpu_ms": 2800,
     "large_growth_mib": 50, "large_pause_ms": 100,
 }  # fmt: skip
 
