@@ -10,7 +10,7 @@ from tests.support.nacos.zoned_pods import make_report, report
 from tests.support.timeouts import until
 
 from rollbook.model import Entry
-from rollbook_common.grpc.framing import CompressedMessage
+from rollbook_common.grpc.compressed_message import CompressedMessage
 from rollbook_common.kubernetes.pod_report_format import ReportedState
 from rollbook_common.program.pausable_computations import ITEMS_PER_STEP
 from rollbook_registry.api.nacos.shares import plans

@@ -7,7 +7,7 @@ from tests.support.nacos.grpc_client import decode_nacos_message
 from tests.support.nacos.shop import JAVA
 from tests.support.nacos.zoned_pods import find_uid, make_report, report
 
-from rollbook_common.grpc.framing import CompressedMessage
+from rollbook_common.grpc.compressed_message import CompressedMessage
 from rollbook_common.nacos import messages
 from rollbook_registry.api.nacos.grpc.client_state import GrpcPeer, NacosConnection
 from rollbook_registry.api.nacos.grpc.instance_handlers import NamingRequestHandlers

@@ -8,7 +8,7 @@ from typing import Final
 
 from zlib_ng import zlib_ng  # about three times as fast as zlib for instance lists
 
-from rollbook_common.grpc.framing import GZIP_FORMAT, CompressedMessage
+from rollbook_common.grpc.compressed_message import GZIP_FORMAT, CompressedMessage
 from rollbook_common.program.pausable_computations import BYTES_PER_STEP, Steps
 
 MIN_COMPRESSED_BYTES: Final = 2048
@@ -16,11 +16,7 @@ MIN_COMPRESSED_BYTES: Final = 2048
 
 _LEVEL: Final = 3
 _REPETITIVE_LEVEL: Final = 6
-"""The compression level for lists with repeated entries.
-
-It is slower, but it searches far enough to match an earlier copy of the whole entry. The usual level stops
-at a nearby entry that is only similar.
-"""
+"""The level for lists with repeated entries. Only a longer search finds an earlier copy of a whole entry."""
 
 
 def compress_message(message: bytes, *, is_repetitive: bool = False) -> Steps[CompressedMessage]:
@@ -30,5 +26,4 @@ def compress_message(message: bytes, *, is_repetitive: bool = False) -> Steps[Co
     for start in range(0, len(message), BYTES_PER_STEP):
         parts.append(compressor.compress(view[start : start + BYTES_PER_STEP]))
         yield
-    parts.append(compressor.flush())
-    return CompressedMessage(b"".join(parts))
+    return CompressedMessage(b"".join([*parts, compressor.flush()]))

@@ -12,7 +12,7 @@ import msgspec
 
 from rollbook import protocol
 from rollbook.model.identifiers import ServiceKey
-from rollbook_common.grpc.framing import CompressedMessage
+from rollbook_common.grpc.compressed_message import CompressedMessage
 from rollbook_common.nacos.messages import NotifySubscriber, encode_message
 from rollbook_common.program.pausable_computations import Steps, finish_steps
 from rollbook_registry.api.nacos.client_kinds import CallerKind
