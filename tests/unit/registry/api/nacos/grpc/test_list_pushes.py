@@ -10,7 +10,8 @@ from tests.support.registry.catalog import ORDERS, a_ref, an_entry
 from tests.support.timeouts import until
 
 from rollbook import protocol
-from rollbook_common.grpc.compressed_message import CompressedMessage, GrpcFraming
+from rollbook_common.grpc.compressed_message import CompressedMessage
+from rollbook_common.grpc.framing import GrpcFraming
 from rollbook_common.program.pausable_computations import BYTES_PER_STEP
 from rollbook_registry.api.nacos.grpc import compression
 from rollbook_registry.api.nacos.grpc.client_state import GrpcSubscriber
