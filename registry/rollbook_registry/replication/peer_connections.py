@@ -280,17 +280,17 @@ class PeerConnections:
     def routes(self) -> list[web.RouteDef]:
         return [web.get(PATH, self._accept_peer)]
 
+    def _end_silent_connections(self) -> None:
+        limit = SILENT_CONNECTION_FACTOR * self._peer_timeout
+        for connection in list(self._connections.values()):
+            if self._clock() - connection.last_received_at >= limit:
+                connection.end_peer_connection(f"no messages received for {limit:g} s")
+
     async def _monitor_peer_connections(self) -> None:
-        interval = self._peer_timeout / 2
         rounds = 0
         while True:
-            await asyncio.sleep(interval)
-            now = self._clock()
-            for connection in list(self._connections.values()):
-                if now - connection.last_received_at >= SILENT_CONNECTION_FACTOR * self._peer_timeout:
-                    connection.end_peer_connection(
-                        f"no messages received for {SILENT_CONNECTION_FACTOR * self._peer_timeout:g} s"
-                    )
+            await asyncio.sleep(self._peer_timeout / 2)
+            self._end_silent_connections()  # A loop variable here would keep a closed connection alive.
             if rounds % 5 == 0:
                 for ordinal, address in self._peer_addresses.items():
                     if ordinal > self.ordinal and ordinal not in self._connections:
