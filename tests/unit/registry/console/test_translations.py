@@ -266,3 +266,11 @@ async def test_no_form_rejects_a_value_in_english(start):
                 if browser.status == 400 and re.search(r"[a-z]+ [a-z]+ [a-z]+", alert := find_alert(page)):
                     english.add(f"{name}: {alert}")
     assert english == set()
+
+
+@pytest.mark.parametrize(("language", "ending"), [("en", "can do this"), ("zh-CN", "此操作")])
+def test_a_denial_does_not_name_the_flag_for_service_accounts(language, ending):
+    template = "%(name)s is not allowed to %(action)s: only administrators can do this"
+    denial = Phrase(f"{template} (--administrator-accounts)", name="ann", action="manage users")
+    with LANGUAGE.set(language):
+        assert translate(denial).endswith(ending)
