@@ -127,7 +127,8 @@ async def test_a_comparison_shows_different_attributes_and_can_carry_them_over(r
     await expect(page.locator("main")).to_contain_text('description: "" → "Orders"')
     await page.get_by_role("link", name="Replace the entire content").click()
     await press(page, "Review changes")
-    await press(page, "Publish")
+    async with page.expect_navigation():
+        await press(page, "Publish")
     await page.goto(comparison)
     await expect(page.locator(".verdict")).to_have_text("The namespaces have identical configurations.")
 
