@@ -93,7 +93,7 @@ def translate(text: str | Phrase) -> str:
         name = str(values["field"]).rpartition(".")[2]
         values["field"] = Phrase(_FIELD_WORDS.get(name, gettext_noop("value")))
     texts = {name: translate(value) for name, value in values.items() if isinstance(value, Phrase)}
-    message = _ROLES_FLAG.sub("", gettext(text.template, **values | texts))  # People cannot use the flags.
+    message = _ROLES_FLAG.sub("", gettext(text.template, **values | texts))  # Users cannot set these flags.
     first = _PLACEHOLDER.match(gettext(text.template))
     if first and (first[1] not in texts or isinstance(texts[first[1]], _StartsWithName)):
         return _StartsWithName(message)

@@ -96,7 +96,7 @@ class PushRounds:
         return self._queued.pop(topic, self._paused.pop(topic, None))
 
     def start_round(self, is_sending: Callable[[Topic], bool]) -> tuple[Topic, float] | None:
-        """Take the next topic that is due. A topic that is still sending waits until its cost is known."""
+        """Take the next topic that is due, skipping any topic whose previous round is still being sent."""
         while topic := next(filterfalse(is_sending, self._queued), None):
             changed_at = self._queued.pop(topic)
             pause = min(MAX_PAUSE_SECONDS, PAUSE_FACTOR * topic.round_seconds)

@@ -153,7 +153,7 @@ def choose_version(
 
 
 def _list_rolled_back(versions: Sequence[ConfigRecord], worked: Collection[str]) -> set[str]:
-    """Return the hashes of rolled-back content, unless it was published again and is among ``worked``."""
+    """Return the hashes of rolled-back content. Content in ``worked`` is omitted if it was restored."""
     # A rollback stands in for the version that it restored, if that version has left the history.
     history = [*versions, *(each for each in versions if 0 < each.restored_version < versions[-1].version)]
     checks = [(each.md5, history) for each in versions]

@@ -16,7 +16,7 @@ MIN_COMPRESSED_BYTES: Final = 2048
 
 _LEVEL: Final = 3
 _REPETITIVE_LEVEL: Final = 6
-"""The level for lists with repeated entries. Only a longer search finds an earlier copy of a whole entry."""
+"""Lists with repeated entries use a higher level, which searches far enough back to match whole entries."""
 
 
 def compress_message(message: bytes, *, is_repetitive: bool = False) -> Steps[CompressedMessage]:
