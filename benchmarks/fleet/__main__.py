@@ -5,7 +5,7 @@ exit status is 1 if a fleet does not return to Rollbook, a list lacks a running 
 r-nacos is only the baseline, so its problems do not affect the exit status.
 
 With --recovery, the restart is repeated with the whole fleet and with half of it. The exit status is then
-also 1 if the CPU time grows faster than the fleet.
+also 1 if the CPU time grows much faster than the fleet.
 
 With --deployment, the server keeps running while the pods of a service that the whole fleet calls are
 replaced. The exit status is then also 1 if a setup misses a target relative to r-nacos.

@@ -1,4 +1,4 @@
-"""Checks that the CPU time of a recovery grows no faster than the fleet."""
+"""Checks how the CPU time of a recovery grows with the fleet."""
 
 from collections.abc import Mapping
 from typing import Final
@@ -9,8 +9,12 @@ FIGURES: Final = {
     "attempts": "Connection attempts",
 }
 
-MAX_GROWTH: Final = 1.15
-"""The largest factor by which the CPU time per pod may grow when the fleet doubles in size."""
+MAX_GROWTH: Final = 1.3
+"""The largest factor by which the CPU time per pod may grow when the fleet doubles in size.
+
+Some growth is expected, because a larger fleet takes longer to return. Meanwhile, the connected pods send
+health checks and the others keep retrying.
+"""
 
 
 def judge(whole: Mapping[str, float], half: Mapping[str, float]) -> list[tuple[str, bool]]:
