@@ -278,8 +278,12 @@ async def _measure_changes(peers: dict[str, tuple[Any, Peer]], scale: Scale, fig
     }
     for row, make in makers.items():
         clients = {name: make(server.grpc_port) for name, (server, _) in peers.items()}
-        for client in clients.values():
-            await client.connect()
+        for name, client in clients.items():
+            try:
+                await client.connect()
+            except TimeoutError as error:
+                error.add_note(f"{name} did not deliver the first change: {row}")
+                raise
         took: dict[str, list[float]] = {name: [] for name in clients}
         used = dict.fromkeys(clients, 0.0)
         for _ in range(scale.rounds):
