@@ -1,7 +1,7 @@
 """The time from a registration until all subscribers receive it, and the size of the push.
 
-Each change is sent shortly after the last subscriber has acknowledged the previous change. The publisher and
-the subscribers are WebSocket sessions in this process, so they share a clock. The baseline is a server that
+The changes are far enough apart that the registry does not merge them as a burst. The publisher and the
+subscribers are WebSocket sessions in this process, so they share a clock. The baseline is a server that
 broadcasts frames of the same size.
 """
 
@@ -21,6 +21,7 @@ from benchmarks.harness.report import Result, Row, Spread
 from rollbook import Entry, Instance, protocol
 from rollbook.model.identifiers import format_instance_key
 from rollbook_common.program.system_resources import raise_descriptor_limit
+from rollbook_registry.discovery.subscriptions.push_rounds import MAX_PAUSE_SECONDS
 
 SERVICE: Final = "orders"
 TIMEOUT: Final = 60.0
@@ -351,6 +352,7 @@ async def _measure_many(subscribers: int, sizes: dict[str, int]) -> list[Row]:
                 process.reset_profile()
                 found.begin()
                 for n in range(CHANGES_AT_MANY):
+                    await asyncio.sleep(MAX_PAUSE_SECONDS)  # A round of this size causes a pause.
                     found.add(await push.change(n + 2))
                 push.close()
     return _rows(subscribers, ours, limit)
