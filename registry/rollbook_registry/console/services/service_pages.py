@@ -161,7 +161,7 @@ class ServicePages:
             request.viewer, request.can_read, wanted, limit=OVERVIEW_ROWS
         )
         broken = self._configs.list_broken_configs(request.viewer, request.namespace)
-        overview = build_overview(
+        steps = build_overview(
             self._registry,
             cluster,
             self._registry.now(),
@@ -172,9 +172,8 @@ class ServicePages:
             failures=report.failures,
             broken_configs=len(broken),
         )
-        troubled = [*overview.troubled, *(each.key for each in overview.unhealthy_services)][
-            :MAX_WITH_CALLERS
-        ]
+        overview = await run_paced(steps)
+        troubled = [*overview.troubled, *(row.key for row in overview.unhealthy_services)][:MAX_WITH_CALLERS]
         callers = await asyncio.gather(*(self._find_callers(key, request) for key in troubled))
         rollouts = [
             each

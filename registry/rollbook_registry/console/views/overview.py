@@ -11,6 +11,7 @@ from rollbook_common.api.outages import Outage
 from rollbook_common.api.private_instances import PRIVATE_INSTANCES_NOTE
 from rollbook_common.api.rejections import Rejection
 from rollbook_common.api.responses import DriftingPod
+from rollbook_common.program.pausable_computations import Steps
 from rollbook_registry.console.text.translation import format_quantity, gettext, ngettext
 from rollbook_registry.console.views.service_list import ServiceRow, limit_to_namespace, make_service_row
 from rollbook_registry.discovery.registry import Registry
@@ -77,7 +78,7 @@ def build_overview(
     namespace_title: str = "",
     failures: Sequence[Failure] = (),
     broken_configs: int = 0,
-) -> Overview:
+) -> Steps[Overview]:
     """Build the data for the overview page. ``now`` is the current time on the catalog's clock."""
     catalog = registry.catalog
     everywhere = registry.outages.list_outages(can_read)
@@ -85,11 +86,13 @@ def build_overview(
     failing = {failure.key: failure for failure in failures}
     troubled = {key: (down.get(key), failing.get(key)) for key in (*failing, *down)}
     can_read = limit_to_namespace(can_read, namespace)
-    index = catalog.services
-    readable = index if can_read is any_service else [s for s in index if can_read(s.key)]
-    healthy = instances = private = 0
+    services = healthy = instances = private = 0
     partly, idle = [], []
-    for service in readable:
+    for service in list(catalog.services):
+        yield
+        if not can_read(service.key):
+            continue
+        services += 1
         instances += len(service.instances)
         healthy += service.healthy
         private += service.private.count if service.private else 0
@@ -97,14 +100,11 @@ def build_overview(
             idle.append(service)
         elif service.healthy < len(service.instances) and service.key not in troubled:
             partly.append(service)
+    partly = [s for s in partly if s.healthy < len(s.instances)]  # They can change during a pause.
     idle.sort(key=lambda s: s.key)
     partly.sort(key=lambda s: (s.healthy > 0, s.healthy / len(s.instances), s.key))
-    drift = list(
-        islice(
-            find_drifting_pods(catalog, now, stuck_after=registry.settings.stuck_after, can_read=can_read),
-            MAX_LISTED,
-        )
-    )
+    drifting = find_drifting_pods(catalog, now, stuck_after=registry.settings.stuck_after, can_read=can_read)
+    drift = list(islice(drifting, MAX_LISTED))
     replicas = _describe_replicas(cluster) if cluster is not None else []
     kept = registry.expiry.self_preservation.kept_count
     settled = registry.subscriptions.initial_sync_complete
@@ -128,7 +128,7 @@ def build_overview(
     return Overview(
         troubled=troubled,
         has_operator=catalog.operators.has_operator,
-        services=len(readable) + sum(index.get(key) is None for key in troubled),
+        services=services + sum(catalog.services.get(key) is None for key in troubled),
         instances=instances,
         healthy=healthy,
         private=private,

@@ -9,6 +9,7 @@ from rollbook.model.balancing_settings import Balancing
 from rollbook.protocol import GonePod
 from rollbook_common.api.cluster_view import ClusterView, MemberView
 from rollbook_common.api.event_wording import EVENT_TEXTS
+from rollbook_common.program.pausable_computations import finish_steps
 from rollbook_registry.console.views.instance import build_instance_view
 from rollbook_registry.console.views.overview import build_overview
 from rollbook_registry.console.views.search import Findings
@@ -186,7 +187,7 @@ def make_cluster_view(**member):
 )
 async def test_overview_explains_why_a_replica_is_out_of_sync(registry, member, why):
     core = registry.server.registry
-    view = build_overview(core, make_cluster_view(**member), core.now())
+    view = finish_steps(build_overview(core, make_cluster_view(**member), core.now()))
     assert view.replicas[1].why == why
     assert view.fault_tolerance.startswith(
         "2 of 3 replicas are connected. Quorum will be lost if any of them fails"
@@ -196,11 +197,24 @@ async def test_overview_explains_why_a_replica_is_out_of_sync(registry, member, 
     assert (view.verdict == "Replicas are out of sync.") is bool(member)
 
 
+async def test_overview_pauses_after_each_service_and_tolerates_changes_meanwhile(registry):
+    names = [f"service-{n}" for n in range(5)]
+    keys = {name: await register(registry, name, alive=False) for name in names}
+    core = registry.server.registry
+    steps = build_overview(core, None, core.now())
+    for _ in names:
+        next(steps)
+    for name in names[1:]:
+        status, *_ = await registry.request("DELETE", f"/services/{name}/instances/{keys[name]}")
+        assert status < 300
+    assert [row.key.name for row in finish_steps(steps).unhealthy_services] == names[:1]
+
+
 async def test_overview_lists_pods_that_have_drifted_from_kubernetes(registry):
     fill_with_pods(registry)
     core = registry.server.registry
     core.apply(lambda c, now: c.pod_removal.fence_pods([GonePod(uid="uid-0", ips=["10.244.0.17"])], now))
-    view = build_overview(core, None, core.now() + 600)
+    view = finish_steps(build_overview(core, None, core.now() + 600))
     assert {pod.because for pod in view.drift} == {
         "the pod has been terminating for too long",
         "the pod is ready but is not sending heartbeats",
