@@ -67,6 +67,15 @@ async def wait_until(condition: Callable[[], Awaitable[bool]]) -> None:
             await asyncio.sleep(0.2)
 
 
+async def _connect_patiently[T](connect: Callable[[], Awaitable[T]]) -> T:
+    """Retry as real clients do, because a busy registry closes the connections that have waited too long."""
+    while True:
+        try:
+            return await connect()
+        except ConnectionError:
+            await asyncio.sleep(0.2)
+
+
 async def run_for_each(
     action: Callable[[int], Awaitable[object]], numbers: Iterable[int], concurrency: int = CONCURRENCY
 ) -> None:
@@ -191,7 +200,9 @@ class Clients:
 
     async def _open_session(self, number: int) -> None:
         session = self._sessions[number] = Session()
-        session.socket = await web_socket.connect(self._registry.session_port, session.receive)
+        session.socket = await _connect_patiently(
+            lambda: web_socket.connect(self._registry.session_port, session.receive)
+        )
         self._connections.callback(session.socket.close)
         await session.ask(protocol.Attach(lease=f"capacity-{number}"))
         instances, sessions = self._limits["max-instances"], self._limits["max-sessions"]
@@ -211,7 +222,9 @@ class Clients:
             groupName="DEFAULT_GROUP",
             serviceName=self._service(-number),
         )
-        client = await connect_client(self._registry.grpc_port, subscribe, on_message=lambda *_: None)
+        client = await _connect_patiently(
+            lambda: connect_client(self._registry.grpc_port, subscribe, on_message=lambda *_: None)
+        )
         self._connections.callback(client.close)
 
     async def _check_grpc_connections(self) -> None:
