@@ -43,10 +43,10 @@ def read_relayed_rate(label):
     return round(rate, -2)
 
 
-def read_peer_result(name, server="Rollbook"):
-    """Return an absolute value from the comparison with Nacos, for which the manual shows only ratios."""
+def read_peer_result(name):
+    """Return an absolute value from the comparison with r-nacos, for which the manual shows only ratios."""
     (row,) = [row for row in PEERS["rows"] if row["name"] == name]
-    return row["figures"][server]["median"]
+    return row["figures"]["Rollbook"]["median"]
 
 
 @in_both_languages
@@ -89,20 +89,9 @@ def test_the_share_of_data_follows_from_the_comparison_with_r_nacos(readme):
     assert f" {round(100 * ours / theirs)}%" in readme
 
 
-def test_the_memory_ratio_follows_from_the_comparison_with_nacos():
-    assert "about a quarter as much as Nacos" in ENGLISH
-    assert "约为 Nacos 的四分之一" in CHINESE
-    assert read_rounded("Memory with 100,000 instances", column=1) == 4
-
-
-@pytest.mark.parametrize("load", ["idle", "100,000 instances"])
-def test_about_25_sidecars_use_the_memory_that_the_server_saves(load):
-    assert "more than about 25 pods" in ENGLISH
-    assert "超过约 25 个" in CHINESE
-    name = f"resident memory: {load}"
-    saved = read_peer_result(name, "Nacos 2.5.1") - read_peer_result(name)
-    sidecars = saved / read_rounded("Sidecar memory, charged to a pod")
-    assert sidecars == pytest.approx(25, abs=4)
+@pytest.mark.parametrize("instances", ["10,000", "100,000"])
+def test_the_sizing_guide_shows_the_measured_memory_of_instances(instances):
+    assert f"| {instances} | {read_peer_result(f'resident memory: {instances} instances'):.0f} MiB |" in SIZING
 
 
 @in_both_languages
