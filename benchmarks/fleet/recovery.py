@@ -12,7 +12,7 @@ FIGURES: Final = {
 MAX_GROWTH: Final = 1.3
 """The largest factor by which the CPU time per pod may grow when the fleet doubles in size.
 
-Some growth is expected, because a larger fleet takes longer to return. Meanwhile, the connected pods send
+Some growth is expected, because a larger fleet takes longer to reconnect. Meanwhile, the connected pods send
 health checks and the others keep retrying.
 """
 

@@ -352,7 +352,8 @@ async def _measure_many(subscribers: int, sizes: dict[str, int]) -> list[Row]:
                 process.reset_profile()
                 found.begin()
                 for n in range(CHANGES_AT_MANY):
-                    await asyncio.sleep(MAX_PAUSE_SECONDS)  # A round of this size causes a pause.
+                    # After a push to this many subscribers, the registry would delay the next one.
+                    await asyncio.sleep(MAX_PAUSE_SECONDS)
                     found.add(await push.change(n + 2))
                 push.close()
     return _rows(subscribers, ours, limit)

@@ -91,7 +91,9 @@ def test_the_share_of_data_follows_from_the_comparison_with_r_nacos(readme):
 
 @pytest.mark.parametrize("instances", ["10,000", "100,000"])
 def test_the_sizing_guide_shows_the_measured_memory_of_instances(instances):
-    assert f"| {instances} | {read_peer_result(f'resident memory: {instances} instances'):.0f} MiB |" in SIZING
+    assert (
+        f"| {instances} | {read_peer_result(f'resident memory: {instances} instances'):.0f} MiB |" in SIZING
+    )
 
 
 @in_both_languages

@@ -100,7 +100,8 @@ def build_overview(
             idle.append(service)
         elif service.healthy < len(service.instances) and service.key not in troubled:
             partly.append(service)
-    partly = [s for s in partly if s.healthy < len(s.instances)]  # They can change during a pause.
+    # A service may have recovered or lost all of its instances between two steps.
+    partly = [s for s in partly if s.healthy < len(s.instances)]
     idle.sort(key=lambda s: s.key)
     partly.sort(key=lambda s: (s.healthy > 0, s.healthy / len(s.instances), s.key))
     drifting = find_drifting_pods(catalog, now, stuck_after=registry.settings.stuck_after, can_read=can_read)
